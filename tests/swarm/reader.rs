@@ -103,7 +103,6 @@ impl World<'_> {
             bytes: 0..size,
             reads_all: true,
             room: CACHE_SIZE,
-            first_answer: std::time::Duration::ZERO,
         };
         let ahead = ReadAhead::new(reading, true, &mut node.windows);
         node.readers.insert(

@@ -474,7 +474,6 @@ impl Proxy {
                 is_for_peers: false,
                 is_bulk: headers.contains_key(BULK),
                 urgency: parsed.urgency,
-                arrived: Instant::now(),
             };
             ContentRequest {
                 context: Arc::new(context),

@@ -20,8 +20,6 @@ const DISTANCE: u64 = Bounds::MIRROR.least / PIECE;
 /// In a cluster, the read-ahead is never widened for a blob of up to this many pieces. The blob would end before the
 /// gain outweighs the extra messages.
 const SHORT_BLOB: u64 = 4 * DISTANCE;
-/// The bytes per second at which a caller that unpacks its blob is assumed to read.
-const UNPACKING_RATE: u64 = 64 << 20;
 /// After a starting container has waited for a piece, all read-aheads keep to their usual distance for this long, as it
 /// is likely to wait again.
 const START_PAUSE: Duration = Duration::from_millis(500);
@@ -77,9 +75,6 @@ pub struct Reading {
     pub reads_all: bool,
     /// The free bytes of the cache.
     pub room: u64,
-    /// How long a caller that unpacks the blob has waited for its first answer; zero for other callers. The read-ahead
-    /// covers that time from the start, because a window widens only over several such answers.
-    pub first_answer: Duration,
 }
 
 /// What the driver has to do after a caller has advanced.
@@ -231,15 +226,14 @@ impl ReadAhead {
         // The read-ahead takes at most a quarter of the cache's free space.
         let most = self.reading.room / PIECE / 4;
         let has_waited = std::mem::take(&mut self.has_waited);
-        let least = usual.max(self.reading.first_answer.as_millis() as u64 * UNPACKING_RATE / 1000 / PIECE);
 
         // A caller that only reads cached pieces must not widen the window, because its speed says nothing about the
         // network.
         let fetches = has_waited || !self.readers.is_empty() || !cache.is_ready((piece + DISTANCE).min(self.end - 1));
         let is_short = scheduler.has_peers() && self.reading.size <= SHORT_BLOB * PIECE;
-        let gains = fetches && !scheduler.is_unranged(object);
-        let Some(id) = self.share.filter(|_| gains && !is_short) else {
-            self.distance = most.min(if gains { least } else { usual });
+        let may_widen = fetches && !is_short && !scheduler.is_unranged(object);
+        let Some(id) = self.share.filter(|_| may_widen) else {
+            self.distance = usual.min(most);
             return None;
         };
 
@@ -263,7 +257,7 @@ impl ReadAhead {
         let distance = if yields {
             usual
         } else {
-            room.min(window.share() / PIECE).max(least)
+            room.min(window.share() / PIECE).max(usual)
         };
 
         // The blob is a bulk transfer while the distance is above the usual one, or while pieces are outstanding from a

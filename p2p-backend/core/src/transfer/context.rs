@@ -1,7 +1,5 @@
 //! The caller and options of a blob or manifest fetch.
 
-use std::time::Instant;
-
 use http::HeaderValue;
 use nydus_rafs::Digest;
 use nydus_scheduler::Access;
@@ -42,8 +40,6 @@ pub struct FetchContext {
     /// The caller has many such requests open, and adapts their number to the link.
     pub is_bulk: bool,
     pub urgency: Urgency,
-    /// When the request has arrived.
-    pub arrived: Instant,
 }
 
 impl FetchContext {
@@ -67,7 +63,6 @@ impl FetchContext {
             is_for_peers: false,
             is_bulk: false,
             urgency,
-            arrived: Instant::now(),
         })
     }
 

@@ -114,7 +114,7 @@ impl RangeReader {
 
         // The hold protects the next pieces from eviction until they are read.
         let hold = Hold::new(&pin.holds, pieces.start..pieces.end.min(pieces.start + WINDOW));
-        let read_ahead = ReadAhead::new(&driver, &pin, &context, at..end, context.arrived.elapsed());
+        let read_ahead = ReadAhead::new(&driver, &pin, &context, at, end);
         let mismatches = pin.mismatches.load(Ordering::SeqCst);
         Self {
             // This ends the response once the origin stops accepting the caller's credential.
@@ -564,13 +564,7 @@ impl RangeReader {
         // While a starting container needs the congested link, this reader fetches one piece at a time.
         if self.gives_way && !self.driver.congestion.is_on() {
             self.gives_way = false;
-            self.read_ahead = ReadAhead::new(
-                &self.driver,
-                &self.pin,
-                &self.context,
-                self.at..self.end,
-                Duration::ZERO,
-            );
+            self.read_ahead = ReadAhead::new(&self.driver, &self.pin, &self.context, self.at, self.end);
         }
         let window = if self.gives_way { 1 } else { WINDOW };
         let end = (piece + window).min((self.end - 1) / PIECE + 1);

@@ -3,9 +3,7 @@
 //! These pieces go to the disk, and the nearest ones also [stay in memory](crate::cache::recent) until the caller
 //! reaches them.
 
-use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::read_ahead::{self, Cache, Reading};
@@ -53,14 +51,8 @@ impl Cache for CachedBlob<'_> {
 }
 
 impl ReadAhead {
-    /// Creates the read-ahead for a caller that reads `bytes`, and has `waited` for its first answer.
-    pub(crate) fn new(
-        driver: &Arc<Driver>,
-        pin: &Pin,
-        context: &Arc<FetchContext>,
-        bytes: Range<u64>,
-        waited: Duration,
-    ) -> Self {
+    /// Creates the read-ahead for a caller that reads from the offset `start` up to `end`.
+    pub(crate) fn new(driver: &Arc<Driver>, pin: &Pin, context: &Arc<FetchContext>, start: u64, end: u64) -> Self {
         let takes_peers =
             !context.no_peer && context.hops.is_empty() && (context.verifies || !driver.peers.wants_proof());
         let mut plan = None;
@@ -69,9 +61,8 @@ impl ReadAhead {
                 object: context.access.object,
                 registry: context.registry().to_owned(),
                 size: pin.size(),
-                reads_all: context.whole || bytes.end < pin.size(),
-                bytes,
-                first_answer: if context.is_containerd { waited } else { Duration::ZERO },
+                bytes: start..end,
+                reads_all: context.whole || end < pin.size(),
                 room: room(driver, context),
             };
             let is_in_cluster = driver.peers.node().is_some();
