@@ -113,8 +113,6 @@ pub struct Entry {
     pub mtime: i64,
     /// Nanoseconds of the modification time, non-negative even before 1970.
     pub mtime_nsec: u32,
-    /// Seconds and nanoseconds of the access time, if it has one.
-    pub atime: Option<(i64, u32)>,
     /// Major and minor number of a device.
     pub device: (u32, u32),
     /// The file size including holes; 0 unless the file is regular.
@@ -153,6 +151,7 @@ pub struct Archive<R> {
     padding: u64,
     finished: bool,
     globals: Vec<Global>,
+    atime: Option<(i64, u32)>,
 }
 
 impl<R: Read> Archive<R> {
@@ -166,7 +165,14 @@ impl<R: Read> Archive<R> {
             padding: 0,
             finished: false,
             globals: Vec::new(),
+            atime: None,
         }
+    }
+
+    /// Returns the seconds and nanoseconds of the current entry's access time. [`Entry`] lacks them, because layer
+    /// indexes store it.
+    pub(crate) fn atime(&self) -> Option<(i64, u32)> {
+        self.atime
     }
 
     /// Returns the position in the uncompressed archive.
@@ -308,6 +314,7 @@ impl<R: Read> Archive<R> {
             Some(time) => time,
             None => (block.mtime().map_err(bad)?, 0),
         };
+        self.atime = records.atime.or_else(|| Some((block.atime()?, 0)));
         let device = if matches!(kind, EntryKind::CharDevice | EntryKind::BlockDevice) {
             block.device().map_err(bad)?
         } else {
@@ -334,7 +341,6 @@ impl<R: Read> Archive<R> {
             gid: records.gid.map_or_else(|| block.gid(), Ok).map_err(bad)?,
             mtime,
             mtime_nsec,
-            atime: records.atime.or_else(|| Some((block.atime()?, 0))),
             device,
             size,
             xattrs: records

@@ -127,10 +127,11 @@ impl Writer {
             return self.add_whiteout(parent, name, &stat);
         }
         let xattrs = self.rules.xattrs(entry)?;
+        let times = times(entry, archive.atime());
         match entry.kind {
-            EntryKind::Directory => self.add_directory(&parts, name, entry, &stat, &xattrs),
-            EntryKind::Regular => self.add_file(name, entry, &stat, &xattrs, archive),
-            _ => self.add_other(name, entry, &stat, &xattrs),
+            EntryKind::Directory => self.add_directory(&parts, name, times, &stat, &xattrs),
+            EntryKind::Regular => self.add_file(name, &times, &stat, &xattrs, archive),
+            _ => self.add_other(name, entry, &times, &stat, &xattrs),
         }
     }
 
@@ -168,7 +169,7 @@ impl Writer {
         &mut self,
         parts: &[OsString],
         name: &OsStr,
-        entry: &Entry,
+        times: Timestamps,
         stat: &Stat,
         xattrs: &Xattrs,
     ) -> Result<()> {
@@ -182,7 +183,7 @@ impl Writer {
         if let Some(is_listed) = self.implied.get_mut(parts) {
             *is_listed = true;
         }
-        self.times.push((joined(parts), times(entry)));
+        self.times.push((joined(parts), times));
         self.parents.open.push((name.to_owned(), directory));
         Ok(())
     }
@@ -190,7 +191,7 @@ impl Writer {
     fn add_file<R: Read>(
         &mut self,
         name: &OsStr,
-        entry: &Entry,
+        times: &Timestamps,
         stat: &Stat,
         xattrs: &Xattrs,
         archive: &mut Archive<R>,
@@ -202,11 +203,11 @@ impl Writer {
             file.write_all(&self.buffer[..length])?;
         }
         set_attributes(file.as_fd(), stat, xattrs, true)?;
-        Ok(fs::futimens(&file, &times(entry))?)
+        Ok(fs::futimens(&file, times)?)
     }
 
     /// Adds a link, a device or a pipe.
-    fn add_other(&self, name: &OsStr, entry: &Entry, stat: &Stat, xattrs: &Xattrs) -> Result<()> {
+    fn add_other(&self, name: &OsStr, entry: &Entry, times: &Timestamps, stat: &Stat, xattrs: &Xattrs) -> Result<()> {
         let parent = self.parents.last();
         let device = fs::makedev(entry.device.0, entry.device.1);
         let make_node = |kind| replacing(parent, name, || fs::mknodat(parent, name, kind, mode(stat), device));
@@ -238,7 +239,7 @@ impl Writer {
                 fs::chmodat(parent, name, mode(stat), AtFlags::empty())?;
             }
         }
-        Ok(fs::utimensat(parent, name, &times(entry), NO_FOLLOW)?)
+        Ok(fs::utimensat(parent, name, times, NO_FOLLOW)?)
     }
 
     /// Opens the directory of a hard link's target, and returns it with the target's name.
@@ -337,8 +338,8 @@ fn mode(stat: &Stat) -> Mode {
     Mode::from_raw_mode(stat.permissions.into())
 }
 
-fn times(entry: &Entry) -> Timestamps {
-    let [last_access, last_modification] = entry.unpacked_times().map(|(seconds, nanoseconds)| Timespec {
+fn times(entry: &Entry, atime: Option<(i64, u32)>) -> Timestamps {
+    let [last_access, last_modification] = entry.unpacked_times(atime).map(|(seconds, nanoseconds)| Timespec {
         tv_sec: seconds,
         tv_nsec: nanoseconds.into(),
     });

@@ -19,9 +19,9 @@ fn bounded(time: (i64, u32)) -> (i64, u32) {
 
 impl Entry {
     /// Returns its times of access and modification once it is unpacked. The first is never the earlier one.
-    pub(crate) fn unpacked_times(&self) -> [(i64, u32); 2] {
+    pub(crate) fn unpacked_times(&self, atime: Option<(i64, u32)>) -> [(i64, u32); 2] {
         let modified = (self.mtime, self.mtime_nsec);
-        [modified.max(self.atime.unwrap_or(modified)), modified].map(bounded)
+        [modified.max(atime.unwrap_or(modified)), modified].map(bounded)
     }
 }
 

@@ -389,7 +389,6 @@ impl TocEntry {
             gid: self.gid,
             mtime,
             mtime_nsec,
-            atime: None,
             device: (self.dev_major, self.dev_minor),
             size: if kind == EntryKind::Regular { self.size } else { 0 },
             xattrs,

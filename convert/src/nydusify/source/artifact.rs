@@ -301,7 +301,6 @@ impl Content {
             gid: 0,
             mtime: 0,
             mtime_nsec: 0,
-            atime: None,
             device: (0, 0),
             size: layer.size,
             xattrs: Default::default(),
