@@ -28,7 +28,7 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// For a download that somebody waits for.
+    /// For a download that a request waits for.
     pub(crate) const AWAITED: Self = Self {
         urgency: Urgency::Demand,
         rate: 0,
@@ -60,7 +60,7 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
-    /// Prepares a transfer that somebody waits for.
+    /// Prepares a transfer that a request waits for.
     pub(crate) fn awaited(route: &Route, blob: BlobId, size: u64) -> Self {
         Self {
             route: route.clone(),

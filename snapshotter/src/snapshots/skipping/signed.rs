@@ -85,7 +85,7 @@ pub(super) async fn stage(attempt: &Attempt<'_>) -> Result<(&'static str, Staged
             let files = Vec::from_iter(missing.keys().map(|layer| staged.index(layer)));
             return apart.transfer(all, &files).await;
         }
-        // Nobody has asked for the pull of an image without an artifact to wait.
+        // An image without its own artifact was not published as lazy, so its pull waits only as long as for a read.
         let least = if found.is_of_other_version {
             READ_TIMEOUT
         } else {
