@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 use nydus_control::jobs::idle;
+use nydus_host::load;
 use nydus_registry::Route;
 use nydus_registry::http::Bulk;
 use tokio::sync::Semaphore;
@@ -34,7 +35,9 @@ pub(super) async fn watch(blobs: Vec<Arc<Fetcher>>, route: Route) {
     let least = Duration::from_secs_f64(size / BYTES_PER_SECOND).clamp(SLOW_ANSWER, LATE_ANSWER);
     loop {
         idle(delays.stalled(least)).await;
-        let delay = idle(route.time_registry(largest.id(), largest.info.stored_size)).await;
+        let crowding = load::crowding();
+        let timed = idle(route.time_registry(largest.id(), largest.info.stored_size)).await;
+        let delay = timed.map(|timed| registrys_share(timed, crowding.max(load::crowding())));
         if let Some(delay) = delay.filter(|delay| *delay >= least) {
             tracing::info!(
                 image = route.place(),
@@ -50,6 +53,12 @@ pub(super) async fn watch(blobs: Vec<Arc<Fetcher>>, route: Route) {
         }
         idle(tokio::time::sleep(PAUSE)).await;
     }
+}
+
+/// Returns the part of a request's time that cannot be the wait for a processor, which `crowding` tasks share. A busy
+/// node that fetched everything at once would overload its mirror, and then pass it by.
+fn registrys_share(timed: Duration, crowding: u32) -> Duration {
+    timed.saturating_sub(SLOW_ANSWER * (crowding - 1))
 }
 
 /// Ends early when the cache has no more room, or when the answers are quick again or fail.
