@@ -50,7 +50,7 @@ pub(crate) use directory::donors::{Donors, Wanted};
 pub(crate) use directory::eviction::{Availability, Images};
 pub(crate) use history::Counter;
 pub(crate) use identity::Scope;
-pub(crate) use layout::{BLOCK, validate as valid_chunks};
+pub(crate) use layout::BLOCK;
 pub(crate) use pin::ChunkBytes;
 pub(crate) use provenance::Provenance;
 pub(crate) use state::{ChunkState, Event};

@@ -1,4 +1,4 @@
-//! Reads the metadata of an image of either RAFS version.
+//! Reads the metadata of an image of RAFS v5 or v6, or of Nydus 3.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -13,8 +13,9 @@ use crate::flags::Flags;
 pub(crate) use crate::metadata::Entry;
 pub use crate::metadata::{Attr, BlobInfo, Device, Extent, Ino, Kind, TableLocation};
 use crate::programs32::Programs32;
+pub use crate::v7::{MAX_METAS_SIZE, ReadMeta, StartupCopy};
 use crate::view::View;
-use crate::{v5, v6};
+use crate::{v5, v6, v7};
 
 mod head;
 mod limits;
@@ -52,11 +53,36 @@ pub struct Bootstrap<B> {
     bytes: B,
     layout: VersionedLayout,
     blobs: Vec<BlobInfo>,
+    /// Only version 7 has them.
+    groups: Option<v7::Groups>,
 }
 
 impl<B: AsRef<[u8]>> Bootstrap<B> {
-    /// Validates the superblock and tables of a bootstrap.
+    /// Validates the superblock and tables of a RAFS bootstrap. One of Nydus 3 is refused by name.
     pub fn open(bytes: B) -> Result<Self, FormatError> {
+        if v7::is_v7(View(bytes.as_ref())) {
+            return Err(FormatError::Refused {
+                cause: "the image is of Nydus 3, and this command needs RAFS v5 or v6".to_owned(),
+                remedy: "convert the original image with Shoal's nydusify",
+            });
+        }
+        Self::without_metas(bytes)
+    }
+
+    /// Like [`Self::open`], but also opens a bootstrap of Nydus 3, whose chunks are listed in files beside it.
+    pub fn open_with(bytes: B, read: &mut ReadMeta<'_>) -> Result<Self, FormatError> {
+        let mut opened = Self::without_metas(bytes)?;
+        if let VersionedLayout::V6(layout) = &opened.layout
+            && layout.is_v7
+        {
+            let bytes = View(opened.bytes.as_ref());
+            let image = v6::read::Image { bytes, layout };
+            opened.groups = Some(v7::Groups::read(image, &mut opened.blobs, read)?);
+        }
+        Ok(opened)
+    }
+
+    fn without_metas(bytes: B) -> Result<Self, FormatError> {
         let view = View(bytes.as_ref());
         let (layout, blobs) = match view.bytes("superblock", 0, 4)? {
             b"SFAR" => {
@@ -64,13 +90,22 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
                 (VersionedLayout::V5(layout), blobs)
             }
             _ if view.len() < 4096 => return Err(view.truncated("superblock", 0)),
+            _ if v7::is_v7(view) => {
+                let (layout, blobs) = v7::open(view)?;
+                (VersionedLayout::V6(layout), blobs)
+            }
             _ if view.bytes("superblock", 1024, 4)? == 0xE0F5_E1E2_u32.to_le_bytes() => {
                 let (layout, blobs) = v6::read::V6Layout::open(view)?;
                 (VersionedLayout::V6(layout), blobs)
             }
             _ => return Err(invalid("superblock", 0, "neither RAFS v5 nor RAFS v6")),
         };
-        Ok(Self { bytes, layout, blobs })
+        Ok(Self {
+            bytes,
+            layout,
+            blobs,
+            groups: None,
+        })
     }
 
     /// Replaces the placeholder ID of an inlined bootstrap with that of its blob.
@@ -117,7 +152,8 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         }
     }
 
-    /// Returns the chunk size in bytes: a power of two from 4,096 to 16 MiB.
+    /// Returns the chunk size in bytes: a power of two from 4,096 to 16 MiB. In version 7 each file has its own, and
+    /// this is the usual one.
     pub fn chunk_size(&self) -> u32 {
         match &self.layout {
             VersionedLayout::V5(layout) => layout.chunk_size,
@@ -125,12 +161,23 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         }
     }
 
-    /// Returns the RAFS version, 5 or 6.
+    /// Returns the RAFS version, 5 or 6, or 7 for Nydus 3.
     pub fn version(&self) -> u8 {
         match &self.layout {
             VersionedLayout::V5(_) => 5,
+            VersionedLayout::V6(layout) if layout.is_v7 => 7,
             VersionedLayout::V6(_) => 6,
         }
+    }
+
+    /// Returns whether the bytes of a file that lie in no extent are zeros. Otherwise such a file is damaged.
+    pub fn has_holes(&self) -> bool {
+        self.version() == 7
+    }
+
+    /// Returns the chunks that the image's ondemand layer repeats, in the order in which a start has read them.
+    pub fn startup_copies(&self) -> &[StartupCopy] {
+        self.groups.as_ref().map_or(&[], |groups| &groups.copies)
     }
 
     /// Returns the flags of the image.
@@ -219,7 +266,13 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
     ) -> Result<impl Iterator<Item = Result<Extent, FormatError>>, FormatError> {
         match &self.layout {
             VersionedLayout::V5(layout) => Ok(Versioned::V5(self.v5(layout).extents(ino, range, &self.blobs)?)),
-            VersionedLayout::V6(layout) => Ok(Versioned::V6(self.v6(layout).extents(ino, range, &self.blobs)?)),
+            VersionedLayout::V6(layout) => {
+                let extents = self.v6(layout).extents(ino, range, &self.blobs)?;
+                Ok(Versioned::V6(extents.map(|extent| match &self.groups {
+                    Some(groups) => extent.map(|extent| groups.locate(extent)),
+                    None => extent,
+                })))
+            }
         }
     }
 
@@ -231,8 +284,8 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
     /// Returns the bootstrap's records for the chunks of `blob`. For a native blob these are all referenced chunks,
     /// with their authoritative digests.
     pub fn chunks(&self, blob: u16) -> Result<ChunkTable, FormatError> {
-        if self.version() == 6 && !self.flags().has(Flags::TARFS) {
-            // The chunk table of v6 has no duplicates.
+        if self.version() >= 6 && !self.flags().has(Flags::TARFS) {
+            // The chunk tables of v6 and v7 have no duplicates.
             let mut chunks = Vec::new();
             self.visit_chunks(blob, |chunk| chunks.push(chunk))?;
             return Ok(ChunkTable::new(chunks));
@@ -252,6 +305,10 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
                 self.blobs.len()
             )));
         };
+        if let Some(groups) = &self.groups {
+            groups.tables[usize::from(blob)].all().iter().cloned().for_each(visit);
+            return Ok(());
+        }
         match &self.layout {
             VersionedLayout::V6(layout) if layout.flags.has(Flags::TARFS) => {
                 self.visit_tar_chunks(blob, info, &mut visit)
@@ -279,11 +336,11 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         Ok(())
     }
 
-    /// Returns the layout of the image as a block device; `None` for version 5.
+    /// Returns the layout of the image as a block device; `None` unless it is of version 6.
     pub fn device(&self) -> Result<Option<Device>, FormatError> {
         match &self.layout {
-            VersionedLayout::V5(_) => Ok(None),
-            VersionedLayout::V6(layout) => self.v6(layout).device(&self.blobs).map(Some),
+            VersionedLayout::V6(layout) if !layout.is_v7 => self.v6(layout).device(&self.blobs).map(Some),
+            _ => Ok(None),
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::cipher::Cipher;
 use crate::digest::{Algorithm, Digest};
+use crate::pack::Pack;
 
 /// The position of a chunk in its blob's chunk table (0 to 2^24 - 1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -125,6 +126,8 @@ pub enum Container {
     },
     /// A part of a gzip stream.
     Point(Point),
+    /// The chunk is itself a pack of small files.
+    Pack(Pack),
 }
 
 /// The position, codec and digest of one chunk of a blob.
@@ -142,15 +145,21 @@ pub struct Chunk {
     pub encrypted: bool,
     /// The algorithm of `digest`.
     pub algorithm: Algorithm,
-    /// Digest of the plain bytes, from the bootstrap; `None` where the image carries none (tarfs).
+    /// Digest of the plain bytes, from the bootstrap; `None` where the image carries none (tarfs). A pack has the
+    /// digest of its payload and its members' lengths.
     pub digest: Option<Digest>,
     /// The decoding context. Chunks in one batch or gzip point share it, and have the same stored range.
     pub container: Option<Arc<Container>>,
-    /// CRC-32C of the plain bytes, where the image carries one; the digest is the stronger check.
+    /// CRC-32C of the plain bytes or of a pack's payload, where the image carries one; the digest is the stronger check.
     pub crc32: Option<u32>,
 }
 
 impl Chunk {
+    /// The most plain bytes that a reader takes: twice the limit of RAFS, for builders that round up.
+    pub const MAX_PLAIN: u64 = 32 << 20;
+    /// Incompressible chunks grow a little.
+    const MAX_STORED: u64 = 64 << 20;
+
     /// Returns a chunk that is decoded by itself, is not encrypted, and has no digest or CRC.
     pub fn new(index: ChunkIndex, plain: Range<u64>, stored: Range<u64>, codec: Codec, algorithm: Algorithm) -> Self {
         Self {
@@ -166,7 +175,28 @@ impl Chunk {
         }
     }
 
-    /// Returns the number of plain bytes (1 to 16 MiB).
+    /// Returns whether two chunks of one blob have the same plain range and content: the same digest or, without digests,
+    /// the same stored bytes.
+    pub fn has_bytes_of(&self, other: &Self) -> bool {
+        self.plain == other.plain
+            && match (self.digest, other.digest) {
+                (Some(x), Some(y)) => x == y && self.algorithm == other.algorithm,
+                (None, None) => {
+                    self.stored == other.stored && self.codec == other.codec && self.encrypted == other.encrypted
+                }
+                _ => false,
+            }
+    }
+
+    /// Returns the members, if the chunk is a pack.
+    pub fn pack(&self) -> Option<&Pack> {
+        match self.container.as_deref()? {
+            Container::Pack(pack) => Some(pack),
+            _ => None,
+        }
+    }
+
+    /// Returns the number of plain bytes.
     pub fn plain_len(&self) -> u64 {
         self.plain.end.saturating_sub(self.plain.start)
     }
@@ -205,6 +235,42 @@ impl ChunkTable {
             .iter()
             .take_while(|chunk| chunk.plain.start == plain)
             .find(|chunk| chunk.index == index)
+    }
+
+    /// Removes empty and duplicate chunks, and rejects overlapping and oversized ones.
+    pub fn validate(&self) -> Result<Vec<Chunk>, String> {
+        let mut chunks: Vec<Chunk> = Vec::with_capacity(self.all().len());
+        for chunk in self.all() {
+            let plain = &chunk.plain;
+            let stored = &chunk.stored;
+            if plain.start > plain.end || stored.start > stored.end || plain.end > i64::MAX as u64 {
+                return Err(format!(
+                    "chunk {} has an invalid range: plain bytes {plain:?}, stored bytes {stored:?}",
+                    chunk.index.0
+                ));
+            }
+            if plain.is_empty() {
+                continue;
+            }
+            if plain.end - plain.start > Chunk::MAX_PLAIN || stored.end - stored.start > Chunk::MAX_STORED {
+                return Err(format!(
+                    "chunk {} is too large: plain bytes {plain:?}, stored bytes {stored:?}",
+                    chunk.index.0
+                ));
+            }
+            match chunks.last() {
+                // A chunk that two layers share may be listed once for each.
+                Some(last) if last.has_bytes_of(chunk) => continue,
+                Some(last) if last.plain.end > plain.start => {
+                    return Err(format!(
+                        "chunks {} and {} overlap: plain bytes {:?} and {plain:?}",
+                        last.index.0, chunk.index.0, last.plain
+                    ));
+                }
+                _ => chunks.push(chunk.clone()),
+            }
+        }
+        Ok(chunks)
     }
 
     /// Returns all chunks, ordered by their plain bytes.

@@ -26,6 +26,22 @@ pub enum FormatError {
     /// A valid image that this reader cannot read.
     #[error("{0} is not supported")]
     Unsupported(String),
+    /// The same, where the user can do something about it.
+    #[error("{cause}: {remedy}")]
+    Refused {
+        /// What the image has.
+        cause: String,
+        /// What to do.
+        remedy: &'static str,
+    },
+    /// A file beside a bootstrap of Nydus 3 is unreadable or invalid.
+    #[error("{name}: {why}")]
+    BlobMeta {
+        /// The file.
+        name: String,
+        /// The cause.
+        why: String,
+    },
 }
 
 /// Creates the error for an invalid field.

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::ops::Range;
 
 use crate::blob::format::features;
-use crate::chunk::{ChunkIndex, Compressor};
+use crate::chunk::{ChunkIndex, ChunkTable, Compressor};
 use crate::cipher::Cipher;
 use crate::digest::{Algorithm, BlobId, Digest};
 
@@ -188,6 +188,12 @@ impl BlobInfo {
     /// Returns whether all feature bits of `bits` are set.
     pub fn has(&self, bits: u32) -> bool {
         self.features & bits == bits
+    }
+
+    /// Returns where the blob's own table is, if a reader needs it beside the chunks `known` from the bootstrap.
+    pub fn needed_table(&self, known: &ChunkTable) -> Option<&TableLocation> {
+        let is_native = !known.all().is_empty() && !self.has(features::ZRAN) && !self.has(features::BATCH);
+        self.table.as_ref().filter(|_| !is_native)
     }
 
     /// Returns the name of the object that holds the chunk table: the blob itself or its meta blob.

@@ -12,7 +12,7 @@
 
 pub mod paths;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 use std::path::PathBuf;
 
@@ -196,10 +196,11 @@ impl File {
 
 /// Passes each regular file of an image to `visit`, once for each of its names.
 pub fn visit_files(bootstrap: &Bootstrap<Vec<u8>>, mut visit: impl FnMut(File)) -> Result<(), FormatError> {
-    let mut keys = HashMap::new();
+    // By where each chunk ends: a file may begin in the middle of a pack.
+    let mut keys = BTreeMap::new();
     for (blob, _) in (0u16..).zip(bootstrap.blobs()) {
         bootstrap.visit_chunks(blob, |chunk| {
-            keys.extend(key(&chunk).map(|key| ((blob, chunk.plain.start), key)));
+            keys.extend(key(&chunk).map(|key| ((blob, chunk.plain.end), (chunk.plain.start, key))));
         })?;
     }
     let mut directories = vec![(bootstrap.root(), PathBuf::from("/"))];
@@ -215,10 +216,11 @@ pub fn visit_files(bootstrap: &Bootstrap<Vec<u8>>, mut visit: impl FnMut(File)) 
                     let mut chunks = Vec::new();
                     for extent in bootstrap.extents(entry.ino, 0..size)? {
                         let extent = extent?;
-                        chunks.extend(
-                            keys.get(&(extent.blob, extent.plain.start))
-                                .map(|key| (extent.file, *key)),
-                        );
+                        let next = keys
+                            .range((extent.blob, extent.plain.end)..=(extent.blob, u64::MAX))
+                            .next();
+                        let holder = next.filter(|(_, (start, _))| *start <= extent.plain.start);
+                        chunks.extend(holder.map(|(_, (_, key))| (extent.file, *key)));
                     }
                     visit(File {
                         path: above.join(entry.name),

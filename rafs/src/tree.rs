@@ -16,8 +16,8 @@ use smallvec::SmallVec;
 use crate::chunk::ChunkIndex;
 use crate::metadata::Kind;
 use crate::programs32::Programs32;
-
 pub use name::Name;
+pub(crate) use read::Budget;
 pub use read::Reading;
 pub(crate) use xattrs::Xattrs;
 

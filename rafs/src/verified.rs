@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::chunk::{Chunk, ChunkIndex, Codec, Container};
 use crate::codec;
+use crate::digest::Digest;
 use crate::error::DecodeError;
 use crate::zran;
 
@@ -67,15 +68,28 @@ pub struct Decoder {
 impl Decoder {
     /// Like [`Verified::decode`], using the cache.
     pub fn decode<'c>(&mut self, chunk: &'c Chunk, stored: &[u8]) -> Result<Verified<'c>, ChunkError> {
-        Verified::check(chunk, self.plain(chunk, stored)?)
+        let bytes = self.decompress(chunk, stored)?;
+        let Some(pack) = chunk.pack() else {
+            return Verified::check(chunk, bytes);
+        };
+        compare(chunk, Some(pack.identity(chunk.algorithm.digest(&bytes))))?;
+        Ok(Verified {
+            chunk,
+            bytes: pack.scatter(bytes),
+            is_checked: true,
+        })
     }
 
     /// Like [`Verified::trusting`], using the cache.
     pub fn trusting<'c>(&mut self, chunk: &'c Chunk, stored: &[u8]) -> Result<Verified<'c>, ChunkError> {
-        let bytes = self.plain(chunk, stored)?;
+        let bytes = self.decompress(chunk, stored)?;
         if chunk.crc32.is_some_and(|crc| crc != crc32c::crc32c(&bytes)) {
             return Err(ChunkError::Mismatch { chunk: chunk.index });
         }
+        let bytes = match chunk.pack() {
+            Some(pack) => pack.scatter(bytes),
+            None => bytes,
+        };
         Ok(Verified {
             chunk,
             bytes,
@@ -83,7 +97,8 @@ impl Decoder {
         })
     }
 
-    fn plain(&mut self, chunk: &Chunk, stored: &[u8]) -> Result<Vec<u8>, ChunkError> {
+    /// Returns the plain bytes, or a pack's payload.
+    fn decompress(&mut self, chunk: &Chunk, stored: &[u8]) -> Result<Vec<u8>, ChunkError> {
         let wanted = chunk.stored.end - chunk.stored.start;
         let found = stored.len() as u64;
         if found != wanted {
@@ -100,12 +115,13 @@ impl Decoder {
     }
 
     fn unpack(&mut self, chunk: &Chunk, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
-        // Chunks have at most 16 MiB; batches and points have their own limit.
+        // Chunks have at most 32 MiB; batches and points have their own limit.
         let len = chunk.plain_len() as usize;
         let (container, offset) = match (&chunk.container, chunk.codec) {
             (None, codec) => return codec::decode(codec, stored, len),
             (Some(container), codec) => match (&**container, codec) {
                 (Container::Encrypted(cipher), codec) => return codec::decode(codec, &cipher.decrypt(stored)?, len),
+                (Container::Pack(pack), codec) => return codec::decode(codec, stored, pack.payload_len() as usize),
                 (Container::Batch { .. }, Codec::Batch { offset, .. }) => (container, offset),
                 (Container::Point(_), Codec::Zran { offset, .. }) => (container, offset),
                 (Container::Batch { .. } | Container::Point(_), _) => return Err(DecodeError::Member),
@@ -134,7 +150,16 @@ fn open(container: &Container, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
             )
         }
         Container::Point(point) => zran::inflate(point, stored),
-        Container::Encrypted(_) => Err(DecodeError::Member),
+        Container::Encrypted(_) | Container::Pack(_) => Err(DecodeError::Member),
+    }
+}
+
+/// Fails unless the chunk has a digest, and that is `found`.
+fn compare(chunk: &Chunk, found: Option<Digest>) -> Result<(), ChunkError> {
+    match chunk.digest {
+        None => Err(ChunkError::NoDigest { chunk: chunk.index }),
+        digest if digest == found => Ok(()),
+        Some(_) => Err(ChunkError::Mismatch { chunk: chunk.index }),
     }
 }
 
@@ -164,13 +189,12 @@ impl<'c> Verified<'c> {
 impl<'c, B: AsRef<[u8]>> Verified<'c, B> {
     /// Like [`Verified::check`], for bytes in any kind of buffer.
     pub fn check_in(chunk: &'c Chunk, bytes: B) -> Result<Self, ChunkError> {
-        let Some(digest) = chunk.digest else {
-            return Err(ChunkError::NoDigest { chunk: chunk.index });
+        let digest = |plain: &[u8]| match chunk.pack() {
+            Some(pack) => Some(pack.identity(chunk.algorithm.digest(&pack.gather(plain)?))),
+            None => Some(chunk.algorithm.digest(plain)),
         };
-        let plain = bytes.as_ref();
-        if plain.len() as u64 != chunk.plain_len() || chunk.algorithm.digest(plain) != digest {
-            return Err(ChunkError::Mismatch { chunk: chunk.index });
-        }
+        let plain = Some(bytes.as_ref()).filter(|plain| plain.len() as u64 == chunk.plain_len());
+        compare(chunk, plain.and_then(digest))?;
         Ok(Self {
             chunk,
             bytes,
@@ -212,7 +236,7 @@ impl<'c, B: AsRef<[u8]>> Verified<'c, B> {
 mod tests {
     use super::*;
     use crate::chunk::Compressor;
-    use crate::digest::{Algorithm, Digest};
+    use crate::digest::Algorithm;
 
     fn chunk(plain: &[u8], algorithm: Algorithm) -> (Chunk, Vec<u8>) {
         let (codec, stored) = codec::encode(Compressor::Zstd, plain);

@@ -570,7 +570,7 @@ impl Snapshots {
             .with_inner(move |inner| {
                 inner.probes.refuse_unreadable(&key, &refusals)?;
                 let labels = inner.committed_labels(&name, &key, labels)?;
-                inner.sync_bootstrap(&key, &labels)?;
+                inner.accept_bootstrap(&key, &labels)?;
                 let record = inner.meta.commit(&name, &key, &labels)?;
                 // An image that is about to be downloaded is mounted from its files.
                 let mounts_ahead = labels::content(&record.labels) == Content::Bootstrap
@@ -864,20 +864,23 @@ impl Inner {
         // without.
         if labels::content(&layer.labels) != Content::Bootstrap && self.layout.placeholders_mark(active.id).exists() {
             return Err(SnapshotError::Image(
-                "a layer is announced as a Nydus bootstrap, and holds none that is valid: convert the image again"
+                "a layer is announced as a Nydus bootstrap, and holds none that is valid in Nydus 2 or 3: convert the \
+                 image again"
                     .to_owned(),
             ));
         }
         Ok(layer.labels)
     }
 
-    /// Syncs the snapshot `key` if it is about to be committed as a bootstrap. containerd syncs no layer, and no pull
-    /// repairs one that a power cut has emptied.
-    fn sync_bootstrap(&self, key: &str, labels: &Labels) -> Result<()> {
+    /// Checks and syncs the snapshot `key` if it is about to be committed as a bootstrap. One that cannot be mounted fails
+    /// the pull, and not each start. containerd syncs no layer, and no pull repairs one that a power cut has emptied.
+    fn accept_bootstrap(&self, key: &str, labels: &Labels) -> Result<()> {
         if labels::content(labels) != Content::Bootstrap {
             return Ok(());
         }
         let upper = self.layout.upper(self.meta.stat(key)?.id);
+        let refused = |error| SnapshotError::Image(format!("the bootstrap cannot be mounted: {error:#}"));
+        bootstrap::check(&upper).map_err(refused)?;
         bootstrap::sync(&upper).map_err(SnapshotError::io("syncing", &upper))
     }
 

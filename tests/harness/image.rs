@@ -4,6 +4,7 @@ pub mod converted;
 pub mod debian;
 pub mod estargz;
 pub mod indexed;
+pub mod nydus3;
 pub mod oracle;
 pub mod rawtar;
 pub mod services;

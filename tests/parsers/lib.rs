@@ -37,6 +37,7 @@ pub type Parser = fn(&[u8]);
 /// All targets, by name.
 pub const ALL: &[(&str, Parser)] = &[
     ("bootstrap", bootstrap),
+    ("nydus3", nydus3),
     ("blob-table", blob_table),
     ("toc", toc),
     ("tar", tar),
@@ -91,6 +92,32 @@ fn bootstrap(bytes: &[u8]) {
             };
             let _ = write(&reading.tree, bootstrap.blobs(), &chunks, &options);
         }
+    }
+}
+
+/// Input: one block that is the meta of every blob, then a bootstrap of Nydus 3. Both get the right checksums. The whole
+/// input also stands for the stored bytes.
+fn nydus3(bytes: &[u8]) {
+    if bytes.len() < 8192 {
+        return;
+    }
+    let mut input = bytes.to_vec();
+    let (meta, boot) = input.split_at_mut(4096);
+    meta[16..20].fill(0);
+    let sum = crc32c::crc32c(meta);
+    meta[16..20].copy_from_slice(&sum.to_le_bytes());
+    boot[1028..1032].fill(0);
+    let sum = !crc32c::crc32c(&boot[1024..4096]);
+    boot[1028..1032].copy_from_slice(&sum.to_le_bytes());
+
+    let Ok(image) = Bootstrap::open_with(&*boot, &mut |_, _| Ok(meta.to_vec())) else {
+        return;
+    };
+    let _ = Reading::of(&image);
+    for chunk in image.chunks(0).unwrap_or_default().all().iter().take(4) {
+        let length = usize::try_from(chunk.stored.end - chunk.stored.start).unwrap_or(usize::MAX);
+        let _ = Verified::trusting(chunk, &bytes[..length.min(bytes.len())]);
+        let _ = Verified::check(chunk, bytes.iter().copied().take(chunk.plain_len() as usize).collect());
     }
 }
 

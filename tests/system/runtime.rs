@@ -11,6 +11,7 @@ mod estargz;
 mod golden;
 mod hosts;
 mod many_layers;
+mod nydus3;
 mod ownership;
 mod programs;
 mod releases;

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backend_source;
+pub mod bootstrap;
 pub mod cache;
 pub mod cache_files;
 pub mod client;

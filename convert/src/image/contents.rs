@@ -1,9 +1,9 @@
 //! Reads the file contents of an image from its blobs.
 
-use std::io::Write;
+use std::io::{self, Read as _, Write};
 use std::ops::Range;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::table::BlobTable;
@@ -24,6 +24,8 @@ pub(crate) struct Contents {
     tables: Vec<ChunkTable>,
     /// The last stored range that was fetched; small files often share one.
     last: Option<Fetched>,
+    /// The last chunk of a file, by blob and plain offset, with its plain bytes. The next file may be in the same pack.
+    decoded: Option<((u16, u64), Vec<u8>)>,
 }
 
 struct Fetched {
@@ -50,6 +52,7 @@ impl Contents {
             runtime,
             tables: Vec::new(),
             last: None,
+            decoded: None,
         };
         for index in 0..contents.image.blobs().len() {
             let index = u16::try_from(index).context("too many blobs")?;
@@ -95,9 +98,19 @@ impl Contents {
     /// Writes a file's contents to `out`, verifying each chunk that has a digest.
     pub(crate) fn copy(&mut self, ino: Ino, out: &mut impl Write) -> anyhow::Result<()> {
         let extents: Vec<Extent> = self.image.extents(ino, 0..u64::MAX)?.collect::<Result<_, _>>()?;
+        let mut at = 0;
         for extent in extents {
-            let bytes = self.chunk(&extent)?;
-            out.write_all(&bytes)?;
+            self.write_hole(at..extent.file.start, out)?;
+            out.write_all(self.extent(&extent)?)?;
+            at = extent.file.end;
+        }
+        self.write_hole(at..self.image.attr(ino)?.size, out)
+    }
+
+    fn write_hole(&self, hole: Range<u64>, out: &mut impl Write) -> anyhow::Result<()> {
+        if !hole.is_empty() {
+            ensure!(self.image.has_holes(), "a file has no chunk for its bytes {hole:?}");
+            io::copy(&mut io::repeat(0).take(hole.end - hole.start), out)?;
         }
         Ok(())
     }
@@ -144,12 +157,23 @@ impl Contents {
         Ok((fetched.bytes.clone(), plain))
     }
 
-    fn chunk(&mut self, extent: &Extent) -> anyhow::Result<Vec<u8>> {
+    /// Returns the bytes of an extent, which is a chunk or a member of a pack.
+    fn extent(&mut self, extent: &Extent) -> anyhow::Result<&[u8]> {
+        let missing = || format!("blob number {} has no chunk {}", extent.blob, extent.chunk.0);
         let table = &self.tables[usize::from(extent.blob)];
-        let Some(chunk) = table.at(extent.chunk, extent.plain.start) else {
-            bail!("blob number {} has no chunk {}", extent.blob, extent.chunk.0);
+        let pack = || table.covering(extent.plain.clone()).first();
+        let chunk = table.at(extent.chunk, extent.plain.start).or_else(pack);
+        let chunk = chunk.filter(|chunk| chunk.index == extent.chunk && chunk.plain.start <= extent.plain.start);
+        let chunk = chunk.with_context(missing)?.clone();
+
+        let key = (extent.blob, chunk.plain.start);
+        let plain = match self.decoded.take() {
+            Some((last, plain)) if last == key => plain,
+            _ => self.decode(extent.blob, &chunk)?,
         };
-        self.decode(extent.blob, &chunk.clone())
+        let (_, plain) = self.decoded.insert((key, plain));
+        let part = (extent.plain.start - chunk.plain.start) as usize..(extent.plain.end - chunk.plain.start) as usize;
+        plain.get(part).with_context(missing)
     }
 
     /// Reads and decompresses a chunk, and verifies it if it has a digest.

@@ -164,7 +164,9 @@ async fn check_image(
 
     // This mode ignores times and the root's attributes, which upstream's builder does not keep.
     let mode = CompareMode::Established;
-    let is_uniform = |boot: &Bootstrap<_>| boot.blobs().iter().all(|blob| blob.algorithm == algorithm);
+    // Files can be compared by the digests of their chunks, unless they share packs, as in Nydus 3.
+    let is_uniform =
+        |boot: &Bootstrap<_>| boot.version() != 7 && boot.blobs().iter().all(|blob| blob.algorithm == algorithm);
     let compared = match boot.filter(|boot| unconverted.is_empty() && !fetch::is_nydus(&source) && is_uniform(boot)) {
         // The usual case needs no room for the blobs: they are verified as they arrive.
         Some(boot) => {
@@ -187,7 +189,7 @@ async fn bootstrap(
     layer: &Descriptor,
     layers: &[Descriptor],
 ) -> anyhow::Result<Bootstrap<Vec<u8>>> {
-    let boot = readback::bootstrap(location, layer)
+    let boot = readback::any_bootstrap(location, layer)
         .await
         .context("the bootstrap cannot be read")?;
     let mut listed: Vec<&str> = layers.iter().map(|layer| layer.digest.as_str()).collect();

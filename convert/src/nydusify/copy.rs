@@ -281,7 +281,7 @@ impl<'c> Copier<'c> {
             .nydus
             .split_last()
             .context("the source has no bootstrap")?;
-        let boot = readback::bootstrap(self.origin, bootstrap)
+        let boot = readback::any_bootstrap(self.origin, bootstrap)
             .await
             .context("the bootstrap cannot be read")?;
         let blobs = Blobs::Store(store.clone());

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::transfer::fetch::{self, PlatformFilter, bootstrap_layer};
 use super::transfer::location::Location;
 use super::transfer::readback;
+use crate::spool::scratch_dir;
 
 /// The time that nydusd has to exit after SIGTERM.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,12 +58,14 @@ pub async fn mount(
     let (found, _) = fetch::images(&request.place, &request.target, &request.wanted).await?;
     let bootstrap = found.iter().find_map(bootstrap_layer);
     let bootstrap = bootstrap.with_context(|| format!("{} is not a nydus image", request.target))?;
-    let bytes = readback::bootstrap_bytes(&request.place, bootstrap)
+    let layer = scratch_dir("nydusify-bootstrap-", &request.work_dir)
+        .with_context(|| format!("writing to the work directory {}", request.work_dir.display()))?;
+    readback::unpack(&request.place, bootstrap, layer.path().to_owned())
         .await
         .context("the bootstrap cannot be read")?;
 
     // nydusd reads its bootstrap and configuration from files, which are private because of the credentials.
-    let boot = request.work_dir.join("image.boot");
+    let boot = layer.path().join(nydusd_api::bootstrap::FILE_NAME);
     let config = request.work_dir.join("nydusd.json");
     let backend = match store {
         Some(bucket) => serde_json::to_value(bucket.backend())?,
@@ -79,7 +82,6 @@ pub async fn mount(
         "fs_prefetch": {"enable": request.prefetch, "threads_count": 10},
     });
     write_private(&config, document.to_string().as_bytes())?;
-    write_private(&boot, &bytes)?;
     std::fs::create_dir_all(&request.mount_path)
         .with_context(|| format!("creating the directory {}", request.mount_path.display()))?;
 

@@ -21,7 +21,7 @@ use super::chunk_map::{Record, overlapping};
 use super::claim::{Claim, Claims};
 use super::file::{CacheFile, MODIFIED, Written};
 use super::identity::{Identity, Scope};
-use super::layout::{BLOCK, ChunkLayout, same_bytes};
+use super::layout::{BLOCK, ChunkLayout};
 use super::memory::Key;
 use super::ranges;
 use super::shared::Shared;
@@ -373,8 +373,14 @@ impl BlobCache {
             match file.write(plain.start, &parts, run[0].is_bulk) {
                 Ok(Written::Yes) => {
                     self.touch(run.iter().map(|chunk| &**chunk.claim.slot()));
-                    for Published { claim, is_checked, .. } in run {
-                        file.record(claim.chunk(), claim.identity(), is_checked);
+                    for Published {
+                        claim,
+                        bytes,
+                        is_checked,
+                        ..
+                    } in run
+                    {
+                        file.record(claim.chunk(), &bytes, claim.identity(), is_checked);
                         claim.commit();
                     }
                     return Stored::File;
@@ -490,7 +496,7 @@ impl BlobCache {
         }
         let _shared = read_lock(&self.commit_lock);
         if self.invalidations() == invalidations {
-            file.record(claim.chunk(), claim.identity(), true);
+            file.record(claim.chunk(), &bytes, claim.identity(), true);
             claim.commit();
         }
         Ok(bytes)
@@ -557,7 +563,7 @@ fn share(
             at += 1;
         }
         match layout.chunks().get(at) {
-            Some(other) if same_bytes(other, chunk) && layout.identity(at) == Identity::of(chunk, scope) => {
+            Some(other) if other.has_bytes_of(chunk) && layout.identity(at) == Identity::of(chunk, scope) => {
                 *slot = Some(layout.slot(at).clone());
             }
             Some(other) if other.plain.start < chunk.plain.end => return Err(Conflict),

@@ -18,9 +18,10 @@
 //!       8    4  plain bytes
 //!      12    4  session that wrote it
 //!      16   32  digest of the plain bytes; for algorithm 0 the scope, or zeros, which match no image
-//!      48    1  digest algorithm: 1 BLAKE3, 2 SHA-256, 0 none (the image has no digests)
+//!      48    1  digest algorithm: 1 BLAKE3, 2 SHA-256, 3 that of a pack, 0 none (the image has no digests)
 //!      49    1  1 if the bytes were checked against the digest
-//!      50    6  zeros
+//!      50    2  zeros
+//!      52    4  for a pack, the CRC-32C of the plain bytes; else zeros
 //!      56    8  checksum of the 56 bytes before
 //! ```
 //!
@@ -88,6 +89,8 @@ pub(super) struct ChunkMap {
 pub(super) struct Record {
     pub(super) plain: Range<u64>,
     pub(super) identity: Identity,
+    /// Lets `nydusctl cache verify` find a damaged pack without its image.
+    pub(super) pack_checksum: u32,
     /// The bytes were compared with the digest when they were written.
     pub(super) verified: bool,
     /// The record is covered by a valid seal, or was written by this process.
@@ -107,6 +110,10 @@ fn checksum(blob: &BlobId, bytes: &[u8]) -> [u8; 8] {
     let named = [blob.as_str().as_bytes(), &[0], bytes].concat();
     let [a, b, c, d, e, f, g, h, ..] = Algorithm::Blake3.digest(&named).0;
     [a, b, c, d, e, f, g, h]
+}
+
+pub(super) fn pack_checksum(plain: &[u8]) -> u32 {
+    crc32c::crc32c(plain)
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
@@ -171,7 +178,14 @@ impl Header {
     }
 }
 
-fn encode(blob: &BlobId, chunk: &Chunk, identity: Identity, verified: bool, session: u32) -> [u8; RECORD] {
+fn encode(
+    blob: &BlobId,
+    chunk: &Chunk,
+    plain: &[u8],
+    identity: Identity,
+    verified: bool,
+    session: u32,
+) -> [u8; RECORD] {
     let mut bytes = [0; RECORD];
     let len = u32::try_from(chunk.plain.end - chunk.plain.start).unwrap_or(u32::MAX);
     bytes[..8].copy_from_slice(&chunk.plain.start.to_le_bytes());
@@ -181,6 +195,10 @@ fn encode(blob: &BlobId, chunk: &Chunk, identity: Identity, verified: bool, sess
         Identity::Scope(Scope(digest)) => (0, digest),
         Identity::Digest(Algorithm::Blake3, digest) => (1, digest),
         Identity::Digest(Algorithm::Sha256, digest) => (2, digest),
+        Identity::Pack(digest) => {
+            bytes[52..56].copy_from_slice(&pack_checksum(plain).to_le_bytes());
+            (3, digest)
+        }
     };
     bytes[16..48].copy_from_slice(&digest.0);
     bytes[48] = algorithm;
@@ -203,6 +221,7 @@ fn decode(blob: &BlobId, bytes: &[u8], at: u64) -> Option<(Record, u32)> {
         0 => Identity::Scope(Scope(digest)),
         1 => Identity::Digest(Algorithm::Blake3, digest),
         2 => Identity::Digest(Algorithm::Sha256, digest),
+        3 => Identity::Pack(digest),
         _ => return None,
     };
     let plain = start..start.checked_add(len)?;
@@ -210,6 +229,7 @@ fn decode(blob: &BlobId, bytes: &[u8], at: u64) -> Option<(Record, u32)> {
         Record {
             plain,
             identity,
+            pack_checksum: u32_at(bytes, 52),
             verified: bytes[49] == 1,
             // The caller decides this from the session.
             is_trusted: false,
@@ -376,12 +396,12 @@ impl ChunkMap {
     }
 
     /// Records a chunk whose data has been written.
-    pub(super) fn append(&self, chunk: &Chunk, identity: Identity, verified: bool) -> io::Result<()> {
+    pub(super) fn append(&self, chunk: &Chunk, plain: &[u8], identity: Identity, verified: bool) -> io::Result<()> {
         // Read after the data was written: a seal that covers this session syncs the data (see `seal`).
         let session = self.session.load(Ordering::SeqCst);
         let at = self.end.fetch_add(RECORD as u64, Ordering::AcqRel);
         self.file
-            .write_all_at(&encode(&self.blob, chunk, identity, verified, session), at)
+            .write_all_at(&encode(&self.blob, chunk, plain, identity, verified, session), at)
     }
 
     /// Durably erases the records that `keep` rejects, superseded ones included, before their bytes are overwritten or

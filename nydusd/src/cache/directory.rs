@@ -26,9 +26,9 @@ use super::export_lock::is_exported_at;
 use super::file::{self, CacheFile, allocated};
 use super::history::History;
 use super::identity::Scope;
+use super::memory;
 use super::shared::Shared;
 use super::view::CachedBlob;
-use super::{layout, memory};
 use donors::Donors;
 use eviction::{Checks, Images};
 use inventory::{Entry, Inventory};
@@ -261,7 +261,7 @@ impl CacheDir {
             blob: info.id.clone(),
             why,
         };
-        let chunks = layout::validate(table).map_err(invalid)?;
+        let chunks = table.validate().map_err(invalid)?;
         let size = chunks.last().map_or(0, |chunk| chunk.plain.end).max(info.plain_size);
         let mut blobs = self.blobs();
         blobs.retain(|_, caches| {

@@ -34,10 +34,9 @@ use nydus_rafs::{Algorithm, BlobId, Chunk};
 use nydusd_api::cache_files::{DATA, IfMissing, lock};
 use xattr::FileExt as _;
 
-use super::chunk_map::{ChunkMap, Record};
+use super::chunk_map::{ChunkMap, Record, pack_checksum};
 use super::export_lock::is_exported;
 use super::identity::Identity;
-use super::layout::MAX_PLAIN;
 use super::state::millis;
 
 /// Copies of one blob in a directory. Further users read through memory.
@@ -353,11 +352,15 @@ impl CacheFile {
 
     /// Returns whether the bytes of a record are readable and match its digest; `None` if it has none.
     pub(super) fn holds(&self, record: &Record) -> Option<bool> {
-        let Identity::Digest(algorithm, digest) = record.identity else {
-            return None;
+        let read = || {
+            let mut bytes = vec![0; (record.plain.end - record.plain.start).min(Chunk::MAX_PLAIN) as usize];
+            self.read(&mut bytes, record.plain.start).map(|()| bytes)
         };
-        let mut bytes = vec![0; (record.plain.end - record.plain.start).min(MAX_PLAIN) as usize];
-        Some(self.read(&mut bytes, record.plain.start).is_ok() && algorithm.digest(&bytes) == digest)
+        match record.identity {
+            Identity::Digest(algorithm, digest) => Some(read().is_ok_and(|bytes| algorithm.digest(&bytes) == digest)),
+            Identity::Pack(_) => Some(read().is_ok_and(|bytes| pack_checksum(&bytes) == record.pack_checksum)),
+            Identity::Scope(_) => None,
+        }
     }
 
     /// Drops the clean pages of the data file from the page cache.
@@ -402,10 +405,10 @@ impl CacheFile {
     }
 
     /// Records that the data file holds a chunk.
-    pub(super) fn record(&self, chunk: &Chunk, identity: Identity, verified: bool) {
+    pub(super) fn record(&self, chunk: &Chunk, bytes: &[u8], identity: Identity, verified: bool) {
         self.unsealed.store(true, Ordering::Release);
         if let Some(map) = &self.map
-            && let Err(error) = map.append(chunk, identity, verified)
+            && let Err(error) = map.append(chunk, bytes, identity, verified)
         {
             // The next process fetches the chunk again.
             tracing::debug!(path = %self.path.display(), chunk = chunk.index.0, %error, "cannot write chunk map");

@@ -6,15 +6,11 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use nydus_rafs::{Chunk, ChunkTable};
+use nydus_rafs::Chunk;
 
 use super::identity::{Identity, Scope};
 use super::state::Slot;
 
-/// Twice the format's limit, for builders that round up.
-pub(super) const MAX_PLAIN: u64 = 32 << 20;
-/// Incompressible chunks grow a little.
-const MAX_STORED: u64 = 64 << 20;
 /// Files begin at multiples of this in the plain address space. The padding reads as zeros.
 pub(crate) const BLOCK: u64 = 4096;
 
@@ -25,53 +21,6 @@ pub(crate) struct ChunkLayout {
     slots: Box<[Arc<Slot>]>,
     scope: Scope,
     is_in_stored_order: bool,
-}
-
-/// Removes empty and duplicate chunks, and rejects overlapping and oversized ones.
-pub(crate) fn validate(table: &ChunkTable) -> Result<Vec<Chunk>, String> {
-    let mut chunks: Vec<Chunk> = Vec::with_capacity(table.all().len());
-    for chunk in table.all() {
-        let plain = &chunk.plain;
-        let stored = &chunk.stored;
-        if plain.start > plain.end || stored.start > stored.end || plain.end > i64::MAX as u64 {
-            return Err(format!(
-                "chunk {} has an invalid range: plain bytes {plain:?}, stored bytes {stored:?}",
-                chunk.index.0
-            ));
-        }
-        if plain.is_empty() {
-            continue;
-        }
-        if plain.end - plain.start > MAX_PLAIN || stored.end - stored.start > MAX_STORED {
-            return Err(format!(
-                "chunk {} is too large: plain bytes {plain:?}, stored bytes {stored:?}",
-                chunk.index.0
-            ));
-        }
-        match chunks.last() {
-            // A chunk that two layers share may be listed once for each.
-            Some(last) if last.plain == *plain && same_bytes(last, chunk) => continue,
-            Some(last) if last.plain.end > plain.start => {
-                return Err(format!(
-                    "chunks {} and {} overlap: plain bytes {:?} and {plain:?}",
-                    last.index.0, chunk.index.0, last.plain
-                ));
-            }
-            _ => chunks.push(chunk.clone()),
-        }
-    }
-    Ok(chunks)
-}
-
-/// Returns whether two chunks of one blob have the same plain range and content: the same digest or, without digests,
-/// the same stored bytes.
-pub(super) fn same_bytes(a: &Chunk, b: &Chunk) -> bool {
-    a.plain == b.plain
-        && match (a.digest, b.digest) {
-            (Some(x), Some(y)) => x == y && a.algorithm == b.algorithm,
-            (None, None) => a.stored == b.stored && a.codec == b.codec && a.encrypted == b.encrypted,
-            _ => false,
-        }
 }
 
 impl ChunkLayout {

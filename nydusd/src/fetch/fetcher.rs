@@ -333,10 +333,19 @@ impl Fetcher {
         let (valid, missing) = self.revalidate(cached, claims);
         let (reused, missing) = self.take_from_donors(cached, missing, None);
         let missing = self.with_rest_of_segments(cached, missing, &self.demand_signal());
-        let groups = ranges::group(missing, |claim| claim.chunk().stored.clone(), self.context.max_request);
+        let groups = self.group(missing, self.context.max_request);
         let transfers = stream::iter(groups).map(|group| self.transfer(cached, group, Cause::Miss, None, None));
         let fetched: Vec<ChunkBytes> = transfers.buffer_unordered(MAX_CONCURRENT).try_collect().await?;
         Ok(fetched.into_iter().flatten().chain(valid).chain(reused).collect())
+    }
+
+    /// Groups claims into requests of at most `max` stored bytes. A chunk that comes from the ondemand blob has its own.
+    fn group(&self, claims: Vec<Claim>, max: u64) -> Vec<Vec<Claim>> {
+        let has_copy = |claim: &Claim| self.context.ondemand.find(self.id(), &claim.chunk().stored).is_some();
+        let (copied, others): (Vec<_>, Vec<_>) = claims.into_iter().partition(has_copy);
+        let mut groups = ranges::group(others, |claim| claim.chunk().stored.clone(), max);
+        groups.extend(copied.into_iter().map(|claim| vec![claim]));
+        groups
     }
 
     /// Whether a prefetch also stores the chunks that arrive with its own. Beside a profile, hashing and writing those
@@ -474,7 +483,7 @@ impl Fetcher {
         let span = cached.span(claims.iter().map(Claim::at));
         let deadline = self.context.deadline;
         // Readers may have fetched chunks in its middle while the request was queued.
-        let groups = ranges::group(claims, |claim| claim.chunk().stored.clone(), u64::MAX);
+        let groups = self.group(claims, u64::MAX);
         let transfers = groups
             .into_iter()
             .map(|group| self.transfer(cached, group, cause, Some(&signal), permit.as_ref()));

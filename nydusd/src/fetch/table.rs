@@ -18,10 +18,10 @@ use std::sync::{Arc, Mutex};
 use futures::future::BoxFuture;
 use nydus_host::input;
 use nydus_host::sync::lock;
-use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::{BlobInfo, ChunkTable, FormatError};
 use nydus_registry::{Route, Urgency};
+use nydusd_api::bootstrap::open_beside;
 
 use super::error::ReadError;
 use super::transfer::FetchContext;
@@ -55,14 +55,13 @@ impl Table {
         context: &FetchContext,
         route: &Route,
     ) -> Self {
-        let is_native = !known.all().is_empty() && !info.has(features::ZRAN) && !info.has(features::BATCH);
-        let Some(location) = info.table.as_ref().filter(|_| !is_native) else {
+        let Some(location) = info.needed_table(&known) else {
             return Self::Known(known);
         };
         let scope = context.scope(route);
         let files = Files {
             saved: context.dir.open_table(&info.id, scope),
-            beside_bootstrap: open_in_layer(&bootstrap.with_file_name(BlobTable::file_name(&info.table_object()))),
+            beside_bootstrap: open_beside(bootstrap, &BlobTable::file_name(&info.table_object())).ok(),
         };
         let loader = Arc::new(Loader {
             info: info.clone(),
@@ -88,12 +87,6 @@ impl From<ChunkTable> for Table {
 struct Files {
     saved: Option<File>,
     beside_bootstrap: Option<File>,
-}
-
-fn open_in_layer(path: &Path) -> Option<File> {
-    // A symbolic link in the image's layer would lead to the node's files.
-    path.symlink_metadata().ok().filter(std::fs::Metadata::is_file)?;
-    Some(input::open(path).ok()?.0)
 }
 
 struct Loader {

@@ -25,6 +25,7 @@ use super::error::ReadError;
 use super::hedge::Hedge;
 use super::intake::{Decoded, Intake, MAX_SHARED};
 use super::ledger::Ledger;
+use super::ondemand::Ondemand;
 use super::queue::{FetchPriority, FetchQueues, Permit};
 use super::reuse::Reuse;
 use super::source::ChunkSource;
@@ -56,6 +57,7 @@ pub(crate) struct FetchContext {
     pub(crate) ledger: Arc<Ledger>,
     pub(crate) delays: Arc<Delays>,
     pub(crate) hedge: Arc<Hedge>,
+    pub(crate) ondemand: Arc<Ondemand>,
 }
 
 impl FetchContext {
@@ -156,14 +158,30 @@ impl Transfer<'_> {
         Ok(fetched)
     }
 
+    /// Reads the copy in the image's ondemand blob, if there is one.
+    async fn read(&self, stored: Range<u64>, progress: Progress<'_>) -> Result<Served, SourceError> {
+        if let Some((ondemand, copy)) = self.context.ondemand.find(self.blob, &stored) {
+            match self.read_from(ondemand, copy, progress).await {
+                Err(error) if error.is_missing() => tracing::debug!(%ondemand, %error, "reading the original chunk"),
+                outcome => return outcome,
+            }
+        }
+        self.read_from(self.blob, stored, progress).await
+    }
+
     /// With a slow registry, each request is as patient as a reader's. A mirror may get only the time to send
     /// what its cluster has.
-    async fn read(&self, stored: Range<u64>, progress: Progress<'_>) -> Result<Served, SourceError> {
+    async fn read_from(
+        &self,
+        blob: &BlobId,
+        stored: Range<u64>,
+        progress: Progress<'_>,
+    ) -> Result<Served, SourceError> {
         let delay = self.context.delays.get();
         let urgency = if delay.is_zero() { self.urgency } else { Urgency::Demand };
         let read = |avoid| {
             self.source
-                .read(self.blob, stored.clone(), urgency, &self.priority, avoid, progress)
+                .read(blob, stored.clone(), urgency, &self.priority, avoid, progress)
         };
         let Some(patience) = patience_with_mirror(delay).filter(|_| self.source.uses_mirror()) else {
             return read(Avoid::Nothing).await;

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use nydus_host::input;
 use nydus_rafs::blob::section;
 use nydus_rafs::{Algorithm, BlobId, BlobInfo, Bootstrap, Digest, bootstrap};
+use nydusd_api::bootstrap::metas_beside;
 use serde::{Deserialize, Serialize};
 
 use super::InstanceError;
@@ -55,13 +56,18 @@ fn version(file: &Metadata) -> Version {
     )
 }
 
+/// Returns `None` for a bootstrap of Nydus 3, whose metas may change or vanish while its own file stays.
+fn sufficient_version(bootstrap: &Bootstrap<Vec<u8>>, file: &Metadata) -> Option<Version> {
+    (bootstrap.version() != 7).then(|| version(file))
+}
+
 impl BootstrapFile {
     /// Reads and checks the bootstrap in `path`.
     pub(super) fn read(path: &Path) -> Result<(Self, Bootstrap<Vec<u8>>), InstanceError> {
         let (file, _) = input::open(path).map_err(unread(path))?;
         let metadata = file.metadata().map_err(unread(path))?;
         let (bootstrap, fingerprint) = parse(&file, metadata.len(), path)?;
-        let verified = Some(version(&metadata));
+        let verified = sufficient_version(&bootstrap, &metadata);
         Ok((
             Self {
                 path: path.to_owned(),
@@ -93,21 +99,24 @@ impl BootstrapFile {
     /// Reads the same bootstrap again, from the open file or else from the path.
     pub(super) fn read_again(&mut self) -> Result<Bootstrap<Vec<u8>>, InstanceError> {
         if let Some(Ok((bootstrap, version))) = self.open.as_ref().map(|file| self.verify(file)) {
-            self.verified = Some(version);
+            self.verified = version;
             return Ok(bootstrap);
         }
         let (file, _) = input::open(&self.path).map_err(unread(&self.path))?;
         let (bootstrap, version) = self.verify(&file)?;
         self.open = Some(file);
-        self.verified = Some(version);
+        self.verified = version;
         Ok(bootstrap)
     }
 
-    fn verify(&self, file: &File) -> Result<(Bootstrap<Vec<u8>>, Version), InstanceError> {
+    fn verify(&self, file: &File) -> Result<(Bootstrap<Vec<u8>>, Option<Version>), InstanceError> {
         let metadata = file.metadata().map_err(unread(&self.path))?;
         let same_size = metadata.len() == self.fingerprint.file_size;
         match same_size.then(|| parse(file, metadata.len(), &self.path)).transpose()? {
-            Some((bootstrap, found)) if found == self.fingerprint => Ok((bootstrap, version(&metadata))),
+            Some((bootstrap, found)) if found == self.fingerprint => {
+                let version = sufficient_version(&bootstrap, &metadata);
+                Ok((bootstrap, version))
+            }
             _ => Err(changed(&self.path)),
         }
     }
@@ -172,15 +181,22 @@ fn parse(mut file: &File, size: u64, path: &Path) -> Result<(Bootstrap<Vec<u8>>,
             .and_then(|()| bootstrap::read(file, size))
             .map_err(unread(path))?
     };
-    let fingerprint = Fingerprint {
-        file_size: size,
-        blake3: Algorithm::Blake3.digest(&bytes),
-    };
     let damaged = |source| InstanceError::Bootstrap {
         path: path.to_owned(),
         source,
     };
-    let mut bootstrap = Bootstrap::open(bytes).map_err(damaged)?;
+    // The metas of Nydus 3 decide a file's bytes as much as the bootstrap does.
+    let mut blake3 = Algorithm::Blake3.digest(&bytes);
+    let mut read_meta = |name: &str, limit| {
+        let meta = metas_beside(path)(name, limit)?;
+        blake3 = Algorithm::Blake3.digest(&[blake3.0, Algorithm::Blake3.digest(&meta).0].concat());
+        Ok(meta)
+    };
+    let mut bootstrap = Bootstrap::open_with(bytes, &mut read_meta).map_err(damaged)?;
+    let fingerprint = Fingerprint {
+        file_size: size,
+        blake3,
+    };
 
     // An inlined bootstrap cannot contain the digest of its own blob, so the file's name supplies that ID.
     if bootstrap

@@ -7,8 +7,6 @@ use std::collections::HashSet;
 
 use nydus_rafs::{Attr, Bootstrap, Chunk, Extent, FormatError, Ino, Kind};
 
-use crate::cache::valid_chunks;
-
 /// The entries and extents that one comparison looks at. A mount waits for it, and the remaining files are not shared.
 const MAX_STEPS: u32 = 1 << 20;
 
@@ -23,7 +21,7 @@ impl<'i> Side<'i> {
     fn of(bootstrap: &'i Bootstrap<Vec<u8>>) -> Result<Self, FormatError> {
         let mut chunks = Vec::new();
         for (blob, _) in (0u16..).zip(bootstrap.blobs()) {
-            chunks.push(valid_chunks(&bootstrap.chunks(blob)?).unwrap_or_default());
+            chunks.push(bootstrap.chunks(blob)?.validate().unwrap_or_default());
         }
         Ok(Self { bootstrap, chunks })
     }

@@ -71,7 +71,7 @@ impl Instance {
         }
 
         let bootstrap = self.residency.bootstrap_file().map_err(io::Error::other)?;
-        if loaded.bootstrap.version() != 6 || bootstrap.metadata()?.len() != loaded.bootstrap.bytes().len() as u64 {
+        if loaded.bootstrap.version() == 5 || bootstrap.metadata()?.len() != loaded.bootstrap.bytes().len() as u64 {
             return Err(io::Error::other(
                 "it needs a separate RAFS v6 bootstrap: convert the image again",
             ));

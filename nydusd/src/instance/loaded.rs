@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::InstanceError;
 use super::paths::Paths;
 use crate::cache::CacheError;
-use crate::fetch::{Fetcher, Table};
+use crate::fetch::{Fetcher, Ondemand, Table};
 use crate::prefetch::{Prefetcher, reuse};
 use crate::reader::{BlobReader, Store};
 
@@ -48,6 +48,7 @@ impl Loaded {
         let mut store = store.clone();
         store.prefetcher = Arc::new(store.prefetcher.renewed());
         store.context.reuse = store.context.reuse.map(|reuse| Arc::new(reuse.renewed()));
+        store.context.ondemand = Arc::new(Ondemand::of(&bootstrap));
 
         let mut blobs = Vec::new();
         for (index, info) in (0u16..).zip(bootstrap.blobs()) {
@@ -56,7 +57,7 @@ impl Loaded {
                 source: error,
             };
             let known = bootstrap.chunks(index).map_err(damaged)?;
-            route.announce(info, &known);
+            Ondemand::announce(route, &bootstrap, index, &known);
             let table = Table::of(info, known, source, &store.context, route);
             blobs.push(store.blob(info, table, route.clone())?);
         }

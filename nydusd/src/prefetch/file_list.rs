@@ -45,9 +45,12 @@ pub(super) fn named(image: &Image, profile: &Ranks) -> Result<Vec<Ino>, FormatEr
     }
 }
 
-/// Ranks the chunks of the blob that `optimize` made.
+/// Ranks the chunks of the blob that `optimize` made, also that of Nydus 3.
 pub(super) fn optimized(image: &Image) -> Result<Ranks, FormatError> {
     let mut ranks = Ranks::new();
+    for copy in image.bootstrap.startup_copies() {
+        append(&mut ranks, &copy.chunk);
+    }
     for (index, _) in (0u16..)
         .zip(image.bootstrap.blobs())
         .filter(|(_, info)| info.has(features::PREFETCH_BLOB))

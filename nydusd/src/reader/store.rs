@@ -69,6 +69,7 @@ impl Store {
             ledger: Arc::default(),
             delays: Arc::default(),
             hedge: Arc::default(),
+            ondemand: Arc::default(),
         };
         Self {
             context,

@@ -222,7 +222,7 @@ impl BlobTable {
                     plain.extend_from_slice(ZranContext::new(point, dictionaries.len() as u64).as_bytes());
                     dictionaries.extend_from_slice(&point.dictionary);
                 }
-                Container::Encrypted(_) => {}
+                Container::Encrypted(_) | Container::Pack(_) => {}
             }
         }
         plain.extend_from_slice(&dictionaries);
@@ -296,7 +296,7 @@ fn decrypt<'a>(cipher: Option<&Cipher>, stored: &'a [u8]) -> Result<Cow<'a, [u8]
 }
 
 /// Equal sizes mean that the data is stored uncompressed.
-fn codec_for(compressor: Compressor, stored_size: u64, plain_size: u64) -> Codec {
+pub(crate) fn codec_for(compressor: Compressor, stored_size: u64, plain_size: u64) -> Codec {
     if stored_size == plain_size {
         Codec::Plain
     } else {

@@ -7,11 +7,11 @@ use std::os::unix::fs::FileExt as _;
 
 use zerocopy::FromBytes as _;
 
-use super::{BlobInfo, Bootstrap, FormatError, HEAD_SIZE, check_size};
+use super::{BlobInfo, Bootstrap, FormatError, HEAD_SIZE, ReadMeta, check_size};
 use crate::flags::Flags;
 use crate::record::ChunkRecord;
 use crate::view::View;
-use crate::{v5, v6};
+use crate::{v5, v6, v7};
 
 /// How many chunk records are read at once.
 const BATCH: u64 = 4096;
@@ -22,8 +22,16 @@ const RECORD_SIZE: u64 = size_of::<ChunkRecord>() as u64;
 pub struct Head {
     flags: Flags,
     blobs: Vec<BlobInfo>,
-    /// `None` for version 5, whose chunks all have digests.
-    chunk_table: Option<Range<u64>>,
+    digests: Digests,
+}
+
+/// Where the digests of the chunks are.
+#[derive(Debug)]
+enum Digests {
+    /// In version 5 each chunk has one.
+    Inodes,
+    ChunkTable(Range<u64>),
+    Metas,
 }
 
 impl Head {
@@ -52,20 +60,18 @@ impl Head {
 
     fn parse(bytes: &[u8], size: u64) -> Result<Self, FormatError> {
         if bytes.len() as u64 == size {
-            Bootstrap::open(bytes)?;
+            Bootstrap::without_metas(bytes)?;
         }
-        let (flags, blobs, chunk_table) = if bytes.starts_with(b"SFAR") {
-            let (flags, blobs) = v5::read::V5Layout::blobs(View(bytes))?;
-            (flags, blobs, None)
+        let head = View(bytes);
+        let ((flags, blobs), digests) = if bytes.starts_with(b"SFAR") {
+            (v5::read::V5Layout::blobs(head)?, Digests::Inodes)
+        } else if v7::is_v7(head) {
+            (v7::blobs(head)?, Digests::Metas)
         } else {
-            let (flags, blobs, chunk_table) = v6::read::V6Layout::blobs(View(bytes), size)?;
-            (flags, blobs, Some(chunk_table))
+            let (flags, blobs, chunk_table) = v6::read::V6Layout::blobs(head, size)?;
+            ((flags, blobs), Digests::ChunkTable(chunk_table))
         };
-        Ok(Self {
-            flags,
-            blobs,
-            chunk_table,
-        })
+        Ok(Self { flags, blobs, digests })
     }
 
     /// Returns the flags of the image.
@@ -82,10 +88,15 @@ impl Head {
     ///
     /// # Errors
     ///
-    /// Those of `file`.
-    pub fn have_digests(&self, file: &File) -> io::Result<Vec<bool>> {
-        let mut found = vec![self.chunk_table.is_none(); self.blobs.len()];
-        let mut left = self.chunk_table.clone().unwrap_or_default();
+    /// Those of `file`, and the [`FormatError`] of a meta as [`io::ErrorKind::InvalidData`].
+    pub fn have_digests(&self, file: &File, read: &mut ReadMeta<'_>) -> io::Result<Vec<bool>> {
+        let refused = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+        let mut left = match &self.digests {
+            Digests::Inodes => return Ok(vec![true; self.blobs.len()]),
+            Digests::Metas => return v7::have_digests(&self.blobs, read).map_err(refused),
+            Digests::ChunkTable(range) => range.clone(),
+        };
+        let mut found = vec![false; self.blobs.len()];
         while !left.is_empty() && found.contains(&false) {
             let mut bytes = vec![0; (left.end - left.start).min(BATCH * RECORD_SIZE) as usize];
             file.read_exact_at(&mut bytes, left.start)?;

@@ -45,7 +45,7 @@ pub(crate) fn check_size(size: u64) -> Result<(), FormatError> {
 
 /// Validates the structures within the head of a bootstrap.
 pub(crate) fn check_head(head: &[u8]) -> Result<(), FormatError> {
-    match Bootstrap::open(head) {
+    match Bootstrap::without_metas(head) {
         Ok(_) | Err(FormatError::Truncated { .. }) => Ok(()),
         Err(error) => Err(error),
     }

@@ -69,11 +69,11 @@ impl Reading {
     }
 }
 
-/// The number of bytes that may still be copied.
-struct Budget(u64);
+/// The number of bytes that a walk may still read.
+pub(crate) struct Budget(pub(crate) u64);
 
 impl Budget {
-    fn spend(&mut self, bytes: u64) -> Result<(), FormatError> {
+    pub(crate) fn spend(&mut self, bytes: u64) -> Result<(), FormatError> {
         let left = self.0.checked_sub(bytes);
         self.0 = left.ok_or_else(|| invalid("bootstrap", 0, "its inodes or directories share bytes"))?;
         Ok(())

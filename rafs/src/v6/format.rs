@@ -41,6 +41,7 @@ macro_rules! on_disk {
         pub(crate) struct $name { $($(#[$note])* pub(crate) $field: $type),* }
     };
 }
+pub(crate) use on_disk;
 
 on_disk!(
     /// The EROFS superblock.
@@ -124,6 +125,8 @@ pub(crate) const FLAT_INLINE: u16 = 2;
 pub(crate) const CHUNK_BASED: u16 = 4;
 /// In a regular file's `union`: chunk list entries have 8 bytes.
 pub(crate) const CHUNK_INDEXES: u32 = 0x20;
+/// The block of a chunk of zeros, which no blob stores. Only version 7 has such holes.
+pub(crate) const HOLE: u32 = u32::MAX;
 
 on_disk!(
     /// The inode that current builders write.
@@ -180,7 +183,7 @@ on_disk!(
     /// An entry of a regular file's chunk list.
     ///
     /// The kernel reads the second pair of bytes as the device, masked by the number of devices, which hides the high
-    /// bits of the chunk index.
+    /// bits of the chunk index. Version 7 has no index, and uses both bytes for the device.
     ChunkEntry { index_low: U16, device: u8, index_high: u8, block: U32 }
 );
 

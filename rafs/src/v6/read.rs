@@ -1,4 +1,4 @@
-//! Reads v6 bootstraps.
+//! Reads v6 bootstraps, and the trees of v7 ones.
 //!
 //! [`V6Layout`] holds the superblocks, validated once. [`Image`] follows offsets in the bytes and checks each on use.
 //! Opening copies and indexes nothing, so an open image allocates only its blob list.
@@ -19,12 +19,15 @@ use crate::record::ChunkRecord;
 use crate::view::View;
 use crate::write::input::XATTR_PREFIXES;
 use directory::Directory;
-
 pub(crate) use directory::Entries;
 pub(crate) use layout::V6Layout;
 
 /// Symbolic links are at most this long, as with `PATH_MAX`.
 const MAX_SYMLINK: u64 = 4096;
+/// A chunk of version 7 has at most 2^19 blocks.
+const MAX_CHUNK_BITS: u32 = 19;
+/// A prefix of extended attributes that only Nydus 3 writes.
+const LUSTRE: (u8, &[u8]) = (5, b"lustre.");
 
 /// A bootstrap and its layout.
 #[derive(Debug, Clone, Copy)]
@@ -96,6 +99,10 @@ impl<'a> Image<'a> {
         attr.kind = Kind::from_mode(u32::from(mode))
             .ok_or_else(|| invalid("inode", at + 4, format!("mode {mode:#o} has no file type")))?;
         attr.permissions = mode & 0o7777;
+        // Nydus 3 shows every root so, whatever its builder has stored.
+        if self.is_v7_root(ino) {
+            attr.permissions = 0o755;
+        }
         if matches!(attr.kind, Kind::CharDevice | Kind::BlockDevice) {
             attr.rdev = union;
         }
@@ -120,7 +127,11 @@ impl<'a> Image<'a> {
         })
     }
 
-    fn inode_offset(self, ino: Ino) -> Result<u64, FormatError> {
+    fn is_v7_root(self, ino: Ino) -> bool {
+        self.layout.is_v7 && ino == self.layout.root
+    }
+
+    pub(crate) fn inode_offset(self, ino: Ino) -> Result<u64, FormatError> {
         let at = ino
             .0
             .checked_mul(SLOT)
@@ -172,6 +183,8 @@ impl<'a> Image<'a> {
                     uid: ids.then_some(u32::from(inode.uid.get())),
                     gid: ids.then_some(u32::from(inode.gid.get())),
                     size: u64::from(inode.size.get()),
+                    mtime: self.layout.compact_mtime.0,
+                    mtime_nsec: self.layout.compact_mtime.1,
                     ..base
                 },
             })
@@ -267,7 +280,8 @@ impl<'a> Image<'a> {
                 let why = "reaches beyond its inode's attributes";
                 return Err(invalid("extended attribute", at, why));
             }
-            let Some((_, prefix)) = XATTR_PREFIXES.iter().find(|(code, _)| *code == entry.prefix) else {
+            let mut prefixes = XATTR_PREFIXES.into_iter().chain([LUSTRE]);
+            let Some((_, prefix)) = prefixes.find(|(code, _)| *code == entry.prefix) else {
                 let why = format!("prefix {} is unknown", entry.prefix);
                 return Err(invalid("extended attribute", at, why));
             };
@@ -277,7 +291,9 @@ impl<'a> Image<'a> {
                 return Err(invalid("extended attribute", at, "a NUL in its name"));
             }
             let value = self.bytes.bytes("extended attribute", at + 4 + name_len, value_len)?;
-            found.push((OsString::from_vec(name), value.to_vec()));
+            if !(self.is_v7_root(ino) && name.starts_with(crate::v7::PRIVATE_XATTRS)) {
+                found.push((OsString::from_vec(name), value.to_vec()));
+            }
             at = end.next_multiple_of(4);
         }
         Ok(found)
@@ -287,14 +303,25 @@ impl<'a> Image<'a> {
     pub(crate) fn weight(self, ino: Ino) -> Result<u64, FormatError> {
         let inode = self.inode(ino)?;
         let chunks = if inode.kind == Kind::Regular {
-            inode.attr.size.div_ceil(u64::from(self.layout.chunk_size))
+            inode.attr.size.div_ceil(self.chunk_size(&inode)?)
         } else {
             0
         };
         Ok((inode.xattrs.end - inode.xattrs.start).saturating_add(chunks.saturating_mul(8)))
     }
 
-    /// Maps a byte range of a file to ranges of uncompressed blob data, one per chunk.
+    /// Returns the size of a regular file's chunks.
+    fn chunk_size(self, inode: &Inode) -> Result<u64, FormatError> {
+        if !self.layout.is_v7 || inode.layout != CHUNK_BASED || inode.attr.size == 0 {
+            return Ok(u64::from(self.layout.chunk_size));
+        }
+        match inode.union.checked_sub(CHUNK_INDEXES) {
+            Some(bits @ ..=MAX_CHUNK_BITS) => Ok(PAGE << bits),
+            _ => Err(invalid("inode", inode.at, format!("chunk format {:#x}", inode.union))),
+        }
+    }
+
+    /// Maps a byte range of a file to ranges of uncompressed blob data, one per chunk. Holes are left out.
     pub(crate) fn extents(
         self,
         ino: Ino,
@@ -306,7 +333,7 @@ impl<'a> Image<'a> {
             return Err(invalid("inode", inode.at, format!("{:?} has no data", inode.kind)));
         }
         let size = inode.attr.size;
-        let chunk_size = u64::from(self.layout.chunk_size);
+        let chunk_size = self.chunk_size(&inode)?;
         if inode.layout != CHUNK_BASED && size > 0 {
             return Err(FormatError::Unsupported(format!(
                 "a regular file with data layout {}",
@@ -322,24 +349,27 @@ impl<'a> Image<'a> {
         let first = if start < end { start / chunk_size } else { 0 };
         let last = if start < end { end.div_ceil(chunk_size) } else { 0 };
         let bits = self.layout.block_bits;
-        Ok((first..last).map(move |position| {
-            // `last` is at most the length of the list, which fits into memory.
+        let is_v7 = self.layout.is_v7;
+        // `last` is at most the length of the list, which fits into memory.
+        let stored = (first..last).filter(move |position| !is_v7 || list[*position as usize].block.get() != HOLE);
+        Ok(stored.map(move |position| {
             let entry = &list[position as usize];
+            let index_low = u32::from(entry.index_low.get());
+            let (device, index) = match is_v7 {
+                true => (u16::from_le_bytes([entry.device, entry.index_high]), 0),
+                false => (entry.device.into(), index_low | u32::from(entry.index_high) << 16),
+            };
             // EROFS device 0 is the bootstrap itself, so blobs count from 1.
-            let Some(blob) = entry
-                .device
-                .checked_sub(1)
-                .filter(|&blob| usize::from(blob) < blobs.len())
-            else {
-                let why = format!("device {} of {}", entry.device, blobs.len());
+            let Some(blob) = device.checked_sub(1).filter(|&blob| usize::from(blob) < blobs.len()) else {
+                let why = format!("device {device} of {}", blobs.len());
                 return Err(invalid("chunk list", list_at + 8 * position, why));
             };
             let chunk = position * chunk_size;
             let file = start.max(chunk)..end.min(chunk + chunk_size);
             let plain_at = u64::from(entry.block.get()) << bits;
             Ok(Extent {
-                blob: u16::from(blob),
-                chunk: ChunkIndex(u32::from(entry.index_low.get()) | u32::from(entry.index_high) << 16),
+                blob,
+                chunk: ChunkIndex(index),
                 plain: plain_at + (file.start - chunk)..plain_at + (file.end - chunk),
                 file,
             })

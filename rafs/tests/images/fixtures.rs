@@ -1,29 +1,31 @@
 //! Images that upstream built, unpacked into memory.
 //!
-//! They share most of their chunks, so they are kept in one archive with long-range compression.
+//! They share most of their chunks, so they are kept in archives with long-range compression.
 
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::sync::OnceLock;
 
-/// All files of the archive by their path.
+/// All files of the archives by their path.
 pub(crate) struct Fixtures(BTreeMap<String, Vec<u8>>);
 
 /// Returns the fixtures, unpacked once per process.
 pub(crate) fn fixtures() -> &'static Fixtures {
     static FIXTURES: OnceLock<Fixtures> = OnceLock::new();
     FIXTURES.get_or_init(|| {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/upstream.tar.zst");
-        let mut zstd =
-            zstd::Decoder::new(std::fs::File::open(path).expect("the archive is in the tree")).expect("zstd");
-        zstd.window_log_max(27).expect("a window of 128 MiB");
         let mut files = BTreeMap::new();
-        for entry in tar::Archive::new(zstd).entries().expect("a tar") {
-            let mut entry = entry.expect("an entry");
-            let name = entry.path().expect("a name").to_string_lossy().into_owned();
-            let mut bytes = Vec::new();
-            entry.read_to_end(&mut bytes).expect("its bytes");
-            files.insert(name, bytes);
+        for archive in ["upstream", "nydus3"] {
+            let path = format!("{}/../tests/fixtures/{archive}.tar.zst", env!("CARGO_MANIFEST_DIR"));
+            let mut zstd =
+                zstd::Decoder::new(std::fs::File::open(path).expect("the archive is in the tree")).expect("zstd");
+            zstd.window_log_max(27).expect("a window of 128 MiB");
+            for entry in tar::Archive::new(zstd).entries().expect("a tar") {
+                let mut entry = entry.expect("an entry");
+                let name = entry.path().expect("a name").to_string_lossy().into_owned();
+                let mut bytes = Vec::new();
+                entry.read_to_end(&mut bytes).expect("its bytes");
+                files.insert(name, bytes);
+            }
         }
         Fixtures(files)
     })

@@ -41,7 +41,8 @@ fn head_of_a_huge_bootstrap_is_enough() {
         let before = bytes_read_by_this_thread();
         let head = Head::read(&file, MAX_SIZE).expect("read").expect("valid");
         assert_eq!(head.blobs(), whole.blobs(), "{name}");
-        assert_eq!(head.have_digests(&file).expect("read"), expected, "{name}");
+        let found = head.have_digests(&file, &mut |_, _| Err(std::io::ErrorKind::NotFound.into()));
+        assert_eq!(found.expect("read"), expected, "{name}");
         assert!(bytes_read_by_this_thread() - before < 4 * HEAD_SIZE, "{name}");
     }
     assert_eq!(kinds, [(5, true), (6, false), (6, true)].into());

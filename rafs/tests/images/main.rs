@@ -5,6 +5,7 @@ mod fixtures;
 mod head;
 mod hostile;
 mod kernel;
+mod nydus3;
 mod read;
 mod roundtrip;
 mod trees;

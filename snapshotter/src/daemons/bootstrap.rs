@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use nydus_host::input;
 use nydus_rafs::bootstrap::{BlobInfo, Head, MAX_SIZE};
+pub(crate) use nydusd_api::bootstrap::FILE_NAME;
+use nydusd_api::bootstrap::metas_beside;
 
 /// The usual path of a bootstrap in its layer.
 pub const PATH: &str = "image/image.boot";
-
-pub(crate) const FILE_NAME: &str = "image.boot";
 
 const PATHS: [&str; 2] = [PATH, FILE_NAME];
 
@@ -75,6 +75,11 @@ pub(crate) fn find(upper: &Path) -> Result<BootstrapFile, BootstrapError> {
         blobs: blobs(&path)?,
         path,
     })
+}
+
+/// Fails with the reason for which nydusd would not mount the bootstrap in the unpacked layer `upper`.
+pub(crate) fn check(upper: &Path) -> anyhow::Result<()> {
+    Ok(nydusd_api::bootstrap::check(&locate(upper)?)?)
 }
 
 /// Syncs the bootstrap in the unpacked layer `upper`, and the chunk tables and the profile beside it.
@@ -217,7 +222,8 @@ fn blobs_and_digests(upper: &Path) -> anyhow::Result<Vec<(BlobInfo, bool)>> {
     let read = || {
         let (file, size) = input::open(&path)?;
         let head = Head::read(&file, size)??;
-        anyhow::Ok(head.blobs().iter().cloned().zip(head.have_digests(&file)?).collect())
+        let have_digests = head.have_digests(&file, &mut metas_beside(&path))?;
+        anyhow::Ok(head.blobs().iter().cloned().zip(have_digests).collect())
     };
     read().with_context(|| format!("reading {}", path.display()))
 }

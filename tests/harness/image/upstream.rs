@@ -16,7 +16,11 @@ pub struct UpstreamImages {
 impl UpstreamImages {
     /// Unpacks the archive below `dir`.
     pub fn unpack(dir: &Path) -> Result<Self> {
-        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/upstream.tar.zst");
+        Self::unpack_archive("upstream.tar.zst", dir)
+    }
+
+    pub(super) fn unpack_archive(name: &str, dir: &Path) -> Result<Self> {
+        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(name);
         let mut zstd = zstd::Decoder::new(File::open(archive)?)?;
         // The archive uses a window of this size to deduplicate the chunks that the images share.
         zstd.window_log_max(27)?;

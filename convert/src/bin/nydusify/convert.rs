@@ -27,10 +27,11 @@ use crate::flags::{Backend, Compression, Insecure, Platforms, SourceBackend};
 #[derive(Debug, Args)]
 pub(crate) struct Convert {
     /// Source image
-    #[arg(long, env = "SOURCE")]
+    #[arg(short, long, env = "SOURCE")]
     source: String,
     /// Target image
     #[arg(
+        short,
         long,
         env = "TARGET",
         conflicts_with = "target_suffix",
@@ -51,6 +52,12 @@ pub(crate) struct Convert {
     /// Use plain HTTP for both registries
     #[arg(long, env = "PLAIN_HTTP")]
     plain_http: bool,
+    /// Use plain HTTP for the source's registry
+    #[arg(long)]
+    source_plain_http: bool,
+    /// Use plain HTTP for the target's registry
+    #[arg(long)]
+    target_plain_http: bool,
     #[command(flatten)]
     platforms: Platforms,
     /// Directory for temporary files; made and removed again if it does not exist
@@ -192,7 +199,7 @@ impl CacheFlags {
 struct IgnoredFlags {
     #[arg(long, env = "DOCKER_V2_FORMAT", hide = true)]
     docker_v2_format: bool,
-    #[arg(long, env = "NYDUS_IMAGE", hide = true)]
+    #[arg(long, env = "NYDUS_IMAGE", alias = "builder", hide = true)]
     nydus_image: Option<PathBuf>,
     #[arg(long, env = "PUSH_RETRY_COUNT", hide = true)]
     push_retry_count: Option<u32>,
@@ -211,8 +218,8 @@ impl IgnoredFlags {
             ),
             (
                 self.nydus_image.is_some(),
-                "--nydus-image",
-                "nydusify does not call nydus-image",
+                "--nydus-image or --builder",
+                "nydusify calls no builder",
             ),
             (
                 self.push_retry_count.is_some(),
@@ -259,18 +266,17 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         .context("--output-json")?;
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
 
-    let plain_http = flags.plain_http;
     let from = Endpoint {
         name: source.clone(),
         archive: flags.source_archive.clone(),
         insecure: flags.insecure.source,
-        plain_http,
+        plain_http: flags.plain_http || flags.source_plain_http,
     };
     let to = Endpoint {
         name: target.clone(),
         archive: flags.target_archive.clone(),
         insecure: flags.insecure.target,
-        plain_http,
+        plain_http: flags.plain_http || flags.target_plain_http,
     };
     let request = Request {
         origin: from.source(&work_dir.path).await.context(from.flag("--source"))?,

@@ -56,6 +56,7 @@ impl OnePlatform {
 #[value(rename_all = "snake_case")]
 pub(crate) enum Compression {
     None,
+    #[value(alias = "lz4")]
     Lz4Block,
     Zstd,
 }

@@ -37,7 +37,7 @@ struct Cli {
     #[arg(short = 'D', long, env = "DEBUG_LOG_LEVEL")]
     debug: bool,
     /// Log level: trace, debug, info, warn, error
-    #[arg(short = 'l', long, env = "LOG_LEVEL", default_value = "info")]
+    #[arg(short = 'l', long, env = "LOG_LEVEL", default_value = "info", global = true)]
     log_level: String,
     /// Append the log to this file instead of standard error
     #[arg(long, env = "LOG_FILE")]

@@ -98,7 +98,7 @@ impl Downloaded {
         work_dir: &Path,
         progress: &Progress,
     ) -> anyhow::Result<Self> {
-        let image = readback::bootstrap(location, bootstrap)
+        let image = readback::any_bootstrap(location, bootstrap)
             .await
             .context("the bootstrap cannot be read")?;
         let context = || format!("writing to the work directory {}", work_dir.display());
@@ -146,11 +146,12 @@ pub(crate) fn list(contents: &mut Contents, recipe: Recipe) -> anyhow::Result<Li
     let Reading { tree, nodes } = Reading::of(&contents.image).context("reading the files of the image")?;
     let mut files = Vec::new();
     for (ino, id) in nodes {
-        if let NodeKind::Regular { chunks, .. } = &tree.node(id).kind {
-            files.extend(chunks.first().map(|first| ((first.blob, first.chunk), id, ino)));
+        if let NodeKind::Regular { chunks, size: 1.. } = &tree.node(id).kind {
+            // A file that is one hole has no chunk.
+            files.push((chunks.first().map(|first| (first.blob, first.chunk)), id, ino));
         }
     }
-    // Files that share a batch or a part of a gzip stream are read in a row.
+    // Files that share a batch, a pack or a part of a gzip stream are read in a row.
     files.sort_unstable_by_key(|&(first, id, _)| (first, id));
     let mut digests = Vec::new();
     for &(_, _, ino) in &files {

@@ -5,6 +5,8 @@
 //! source. It also reads any blob that is not verified yet.
 
 use std::collections::HashMap;
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,17 +30,33 @@ const MAX_TABLES: u64 = 512 << 20;
 
 type Image = Bootstrap<Vec<u8>>;
 
-/// Reads the bootstrap of an image.
+/// Reads the bootstrap of a RAFS image.
 pub(crate) async fn bootstrap(location: &Location, layer: &Descriptor) -> anyhow::Result<Image> {
-    let bytes = bootstrap_bytes(location, layer).await?;
-    Ok(tokio::task::spawn_blocking(move || Bootstrap::open(bytes))
-        .await
-        .context("the task that reads the bootstrap failed")??)
+    unpacked(location, layer, |input| Ok(Bootstrap::open(bundle::bootstrap(input)?)?)).await
 }
 
-/// Reads the raw bootstrap of an image.
-pub(crate) async fn bootstrap_bytes(location: &Location, layer: &Descriptor) -> anyhow::Result<Vec<u8>> {
-    unpacked(location, layer, bundle::bootstrap).await
+/// Reads the bootstrap of an image that may also be of Nydus 3.
+pub(crate) async fn any_bootstrap(location: &Location, layer: &Descriptor) -> anyhow::Result<Image> {
+    unpacked(location, layer, |input| {
+        let mut members = bundle::members(input, MAX_TABLES)?;
+        let bytes = bundle::take_bootstrap(&mut members)?;
+        let members: HashMap<String, Vec<u8>> = members.into_iter().collect();
+        let mut read_meta = |name: &str, limit| {
+            let meta = members.get(&format!("image/{name}")).ok_or(io::ErrorKind::NotFound)?;
+            nydus_host::input::read_stream(&meta[..], limit)
+        };
+        Ok(Bootstrap::open_with(bytes, &mut read_meta)?)
+    })
+    .await
+}
+
+/// Writes the files that nydusd needs from a bootstrap layer into `directory`.
+pub(crate) async fn unpack(location: &Location, layer: &Descriptor, directory: PathBuf) -> anyhow::Result<()> {
+    unpacked(location, layer, move |input| {
+        let tar = flate2::read::MultiGzDecoder::new(input);
+        Ok(nydusd_api::bootstrap::unpack(tar, &directory)?)
+    })
+    .await
 }
 
 /// Reads all files of a bootstrap layer, with their names.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use nydus_rafs::Ino;
+use nydus_rafs::{Extent, Ino};
 
 use super::{Filesystem, load};
 use crate::fuse::errno::FsError;
@@ -24,7 +24,12 @@ use crate::metrics::Op;
 use crate::reader::BlobReader;
 
 /// A contiguous range of one blob, which can be fetched together.
-type Run<'a> = (&'a BlobReader, Range<u64>);
+struct Run<'a> {
+    blob: &'a BlobReader,
+    plain: Range<u64>,
+    /// Where its bytes go in the reply.
+    part: Range<usize>,
+}
 
 /// An image that has a file, and the file's inode there.
 type Source<'t> = (ImageRef<'t>, Ino);
@@ -104,9 +109,7 @@ impl Filesystem {
             let loaded = image.loaded()?;
             // The read itself reports a failure.
             let runs = runs(&loaded, ino, read.range()).ok()?;
-            runs.iter()
-                .filter_map(|(blob, _)| blob.fetcher.recovery_progress())
-                .max()
+            runs.iter().filter_map(|run| run.blob.fetcher.recovery_progress()).max()
         };
         table.images_with(read.node).filter_map(progress).max()
     }
@@ -128,16 +131,19 @@ impl Filesystem {
             loaded.prefetcher.on_open(ino);
         }
         let runs = runs(&loaded, ino, range.clone())?;
-        let mut filled = 0_usize;
-        for (blob, plain) in &runs {
-            let end = filled.saturating_add(usize::try_from(plain.end - plain.start).unwrap_or(usize::MAX));
-            let part = buffer.get_mut(filled..end).ok_or(FsError::Range)?;
+        let buffer = buffer.get_mut(..length(&loaded, ino, &range)?).ok_or(FsError::Range)?;
+        // The bytes between the runs are holes.
+        let mut filled = 0;
+        for Run { blob, plain, part } in &runs {
+            buffer[filled..part.start].fill(0);
+            filled = part.end;
+            let missed = range.start + part.start as u64..range.start + part.end as u64;
+            let part = &mut buffer[part.clone()];
             if !blob.try_read(part, plain.start) {
                 let deadline = instance.description().config.request_deadline();
                 if !may_wait(deadline, are_local(&runs)) {
                     return Ok(None);
                 }
-                let missed = range.start + filled as u64..range.start + end as u64;
                 if !blob.is_local(plain) {
                     // The prefetcher may fetch the whole file after several misses at scattered offsets.
                     loaded.prefetcher.record_file_miss(ino, missed.start);
@@ -154,9 +160,9 @@ impl Filesystem {
                     instance.note_failed_read();
                 }
             }
-            filled = end;
         }
-        Ok(Some(filled))
+        buffer[filled..].fill(0);
+        Ok(Some(buffer.len()))
     }
 }
 
@@ -180,11 +186,9 @@ async fn race(others: &[Source<'_>], range: Range<u64>) -> Option<Vec<u8>> {
 /// Reads a range that lies within a file. A failure is reported if the slow read fails too, and this one is repeated.
 async fn read_whole(image: &Instance, ino: Ino, range: Range<u64>) -> Option<Vec<u8>> {
     let loaded = image.loaded()?;
-    let mut bytes = Vec::new();
-    for (blob, plain) in runs(&loaded, ino, range).ok()? {
-        let filled = bytes.len();
-        bytes.resize(filled + usize::try_from(plain.end - plain.start).ok()?, 0);
-        blob.read(&mut bytes[filled..], plain.start).await.ok()?;
+    let mut bytes = vec![0; length(&loaded, ino, &range).ok()?];
+    for Run { blob, plain, part } in runs(&loaded, ino, range).ok()? {
+        blob.read(&mut bytes[part], plain.start).await.ok()?;
     }
     Some(bytes)
 }
@@ -236,8 +240,8 @@ fn record_elsewhere(images: &[Source<'_>], server: &Instance, read: &Read) {
         let Some(loaded) = image.loaded().filter(|_| image.containers().unwrap_or(0) > 0) else {
             continue;
         };
-        for (blob, plain) in runs(&loaded, *ino, read.range()).into_iter().flatten() {
-            blob.record_read(&plain);
+        for run in runs(&loaded, *ino, read.range()).into_iter().flatten() {
+            run.blob.record_read(&run.plain);
         }
     }
 }
@@ -258,35 +262,43 @@ fn report_failure(instance: &Instance, ino: Ino, read: &Read, error: &FsError) {
 }
 
 fn are_local(runs: &[Run<'_>]) -> bool {
-    runs.iter().all(|(blob, plain)| blob.is_local(plain))
+    runs.iter().all(|run| run.blob.is_local(&run.plain))
 }
 
-/// Maps a range of a file, clipped to its size, to ranges of blobs.
-fn runs(loaded: &Loaded, ino: Ino, range: Range<u64>) -> Result<Vec<Run<'_>>, FsError> {
+/// Returns how many bytes of `range` a file has.
+fn length(loaded: &Loaded, ino: Ino, range: &Range<u64>) -> Result<usize, FsError> {
     let end = range.end.min(loaded.bootstrap.attr(ino)?.size);
+    usize::try_from(end.saturating_sub(range.start)).map_err(|_| FsError::Range)
+}
+
+/// Maps a range of a file, clipped to its size, to ranges of blobs. Holes are left out.
+fn runs(loaded: &Loaded, ino: Ino, range: Range<u64>) -> Result<Vec<Run<'_>>, FsError> {
+    let end = range.start + length(loaded, ino, &range)? as u64;
+    let may_skip = |from: u64, to: u64| from == to || (from < to && loaded.bootstrap.has_holes());
     let mut runs = Vec::<Run<'_>>::new();
     let mut at = range.start;
-    if at >= end {
+    if at == end {
         return Ok(runs);
     }
     for extent in loaded.bootstrap.extents(ino, at..end)? {
-        let extent = extent?;
-        let blob = loaded
-            .blobs
-            .get(usize::from(extent.blob))
-            .filter(|_| extent.file.start == at);
+        let Extent { blob, file, plain, .. } = extent?;
+        let blob = loaded.blobs.get(usize::from(blob)).filter(|_| may_skip(at, file.start));
         let blob: &BlobReader = blob.ok_or(FsError::Gap { ino: ino.0, from: at })?;
-        at = extent.file.end;
+        at = file.end;
+        let part = (file.start - range.start) as usize..(file.end - range.start) as usize;
         match runs.last_mut() {
-            Some((last, plain)) if std::ptr::eq(*last, blob) && plain.end == extent.plain.start => {
-                plain.end = extent.plain.end;
+            Some(last)
+                if std::ptr::eq(last.blob, blob) && (last.plain.end, last.part.end) == (plain.start, part.start) =>
+            {
+                last.plain.end = plain.end;
+                last.part.end = part.end;
             }
-            _ => runs.push((blob, extent.plain)),
+            _ => runs.push(Run { blob, plain, part }),
         }
     }
-    if at < end {
-        Err(FsError::Gap { ino: ino.0, from: at })
-    } else {
+    if may_skip(at, end) {
         Ok(runs)
+    } else {
+        Err(FsError::Gap { ino: ino.0, from: at })
     }
 }

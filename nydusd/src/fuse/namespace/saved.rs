@@ -40,8 +40,9 @@ pub(crate) struct Saved {
     /// By mount, which may be gone.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     names: BTreeMap<u16, names::Description>,
-    /// Always true. A successor of 0.2.0 requires the field.
-    #[serde(default)]
+    /// A successor of 0.2.0 requires the field. It is left out while an image of Nydus 3 is mounted, which that release
+    /// cannot read. Its takeover then fails, and the holder goes back to this program.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     handles: bool,
     /// Pending invalidations, as parent and name.
     #[serde(rename = "revoking")]
@@ -152,7 +153,7 @@ impl Saved {
                 .iter()
                 .map(|(mount, names)| (mount.0, names.description.clone()))
                 .collect(),
-            handles: true,
+            handles: table.mounts.values().all(|image| image.summary().version != 7),
             pending_invalidations: pending
                 .iter()
                 .map(|changed| (changed.parent.0, text(&changed.name)))

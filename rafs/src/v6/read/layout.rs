@@ -17,15 +17,19 @@ use crate::view::View;
 /// The validated fields of the superblocks.
 #[derive(Debug, Clone)]
 pub(crate) struct V6Layout {
+    /// Whether the bootstrap is of [version 7](crate::v7).
+    pub(crate) is_v7: bool,
     pub(crate) flags: Flags,
     pub(crate) chunk_size: u32,
     pub(crate) root: Ino,
     pub(crate) inos: u64,
-    pub(super) block_bits: u8,
+    pub(crate) block_bits: u8,
     /// The offset of nid 0.
-    pub(super) meta: u64,
-    pub(super) chunk_table: Range<u64>,
-    pub(super) prefetch: Range<u64>,
+    pub(crate) meta: u64,
+    /// The seconds and nanoseconds of all compact inodes.
+    pub(crate) compact_mtime: (i64, u32),
+    pub(crate) chunk_table: Range<u64>,
+    pub(crate) prefetch: Range<u64>,
 }
 
 impl V6Layout {
@@ -37,12 +41,14 @@ impl V6Layout {
         let bits = erofs.block_bits;
         check_erofs(bytes, erofs, flags)?;
         let layout = Self {
+            is_v7: false,
             flags,
             chunk_size: rafs.chunk_size.get(),
             root: Ino(u64::from(erofs.root_nid.get())),
             inos: erofs.inos.get(),
             block_bits: bits,
             meta: u64::from(erofs.meta_block.get()) << bits,
+            compact_mtime: (0, 0),
             chunk_table: table(
                 bytes,
                 "chunk table",

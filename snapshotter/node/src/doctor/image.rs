@@ -13,7 +13,7 @@ use nydus_node::labels::{IMAGE_REF, NYDUS_BOOTSTRAP, STARGZ_LAYER, TOC_DIGEST};
 use nydus_node::layout::Layout;
 use nydus_node::template;
 use nydus_node::unconverted::NotLazy;
-use nydus_rafs::Algorithm;
+use nydus_rafs::{Algorithm, bootstrap};
 use nydus_registry::image::{Descriptor, Manifest, host_architecture};
 use nydus_registry::registry::{Reference, RegistryError};
 use nydus_registry::{Avoid, Priority, Route, RouteOptions, Served, SourceError, Urgency};
@@ -26,6 +26,8 @@ use crate::node::Node;
 use crate::settings::NYDUS;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
+
+const FS_VERSION: &str = "containerd.io/snapshot/nydus-fs-version";
 
 /// Reads an image's manifest and one byte of a layer as nydusd would, and reports whether it loads lazily. Returns
 /// its format if it does.
@@ -138,8 +140,18 @@ async fn format(
     settings: &Config,
 ) -> Option<&'static str> {
     let Selected { manifest, digest, .. } = selected;
-    if manifest.layers.iter().any(is_bootstrap) {
-        return Some("Nydus");
+    if let Some(bootstrap) = manifest.layers.iter().find(|layer| is_bootstrap(layer)) {
+        // Not every image of a later format can be mounted, and only its bootstrap tells.
+        let version = bootstrap.annotations.get(FS_VERSION);
+        if version.is_none_or(|version| ["5", "6"].contains(&version.as_str())) {
+            return Some("Nydus");
+        }
+        if let Some(route) = route {
+            let checked = check_bootstrap(route, bootstrap).await;
+            let checked = checked.with_context(|| format!("a pull of {image} would fail"));
+            found.check(checked, "convert the image again")?;
+        }
+        return Some("Nydus 3");
     }
 
     // If the snapshotter has unpacked the image, it has saved the reason. Otherwise the outcome of a pull is predicted.
@@ -471,6 +483,19 @@ async fn read_byte(route: &Route, layer: &Descriptor) -> Result<Served> {
     let priority = Priority::high();
     let read = route.read_with_priority(&blob, 0..1, Urgency::Prefetch, &priority, Avoid::Nothing, &|_| {});
     Ok(read.await?)
+}
+
+/// Downloads a bootstrap layer, and checks it as the snapshotter does at a pull.
+async fn check_bootstrap(route: &Route, layer: &Descriptor) -> Result<()> {
+    let blob = layer.sha256().context("a layer has no sha256 digest")?.into();
+    let size = layer.size.filter(|size| *size <= bootstrap::MAX_SIZE);
+    let size = size.context("its bootstrap layer has no size within the limit of 2 GiB")?;
+    let stored = route.read(&blob, 0..size, Urgency::Prefetch).await?;
+    let directory = tempfile::tempdir().context("making a temporary directory")?;
+    nydusd_api::bootstrap::unpack(flate2::read::MultiGzDecoder::new(&stored[..]), directory.path())?;
+    Ok(nydusd_api::bootstrap::check(
+        &directory.path().join(nydusd_api::bootstrap::FILE_NAME),
+    )?)
 }
 
 /// The manifest that containerd takes.

@@ -2,11 +2,11 @@
 //! the mount.
 //!
 //! ```text
-//!     WORK_DIR/mount-XXXXXX/     mountpoint, image.boot, nydusd.json, api.sock, nydusd.log, cache/
+//!     WORK_DIR/mount-XXXXXX/     mountpoint, image.boot, *.blob.meta, nydusd.json, api.sock, nydusd.log, cache/
 //! ```
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read as _};
+use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -20,9 +20,9 @@ use nydus_host::input::if_exists;
 use nydus_host::private;
 use nydus_registry::registry::Reference;
 use nydus_registry::{BackendKind, Credential};
-use nydusd_api::Client;
 use nydusd_api::config::Template;
 use nydusd_api::holder::{self, HolderClient};
+use nydusd_api::{Client, bootstrap};
 use serde_json::json;
 
 use crate::cache::{places, terminal};
@@ -132,7 +132,7 @@ pub(super) async fn mount(
     if matches!(credential, Credential::Anonymous) && image.url.starts_with("hf://") {
         credential = login.credential(&image.url)?;
     }
-    let bootstrap = bootstrap(&mirror, &image)
+    let layer = bootstrap_layer(&mirror, &image)
         .await
         .with_context(|| format!("could not read the bootstrap of {}", image.reference))?;
     fs::create_dir_all(&dir).with_context(|| format!("could not make {}", dir.display()))?;
@@ -149,7 +149,7 @@ pub(super) async fn mount(
         .tempdir_in(&work_dir.path)?;
     let write = || {
         std::os::unix::fs::symlink(resolve(&dir)?, state.path().join("mountpoint"))?;
-        private::write(&state.path().join("image.boot"), bootstrap)?;
+        bootstrap::unpack(&layer[..], state.path())?;
         private::create_dir(&state.path().join("cache"))?;
         // The caches of the other mounts are linked, because one may hold another revision of the same files.
         for (number, other) in others.iter().enumerate() {
@@ -231,30 +231,23 @@ fn configure(
     Ok(template.to_json())
 }
 
-async fn bootstrap(mirror: &MirrorSocket, image: &Image) -> anyhow::Result<Vec<u8>> {
+async fn bootstrap_layer(mirror: &MirrorSocket, image: &Image) -> anyhow::Result<Vec<u8>> {
     let response = mirror
         .get("/images/layer", &[("url", &format!("oci://{}", image.reference))], 0)
         .await?;
     let mut body = response.into_body();
     let mut layer = Vec::new();
-    let mut bootstrap = Vec::new();
     while let Some(bytes) = mirror::next(&mut body).await? {
         layer.extend_from_slice(&bytes);
     }
-    for entry in tar::Archive::new(&layer[..]).entries()? {
-        let mut entry = entry?;
-        if entry.header().entry_type().is_file() && entry.path()?.ends_with("image/image.boot") {
-            return Ok(entry.read_to_end(&mut bootstrap).map(|_| bootstrap)?);
-        }
-    }
-    bail!("its layer has no image/image.boot")
+    Ok(layer)
 }
 
 async fn start(state: &Path, dir: &Path) -> anyhow::Result<()> {
     let beside = std::env::current_exe()?.with_file_name("nydusd");
     let program = if beside.exists() { beside } else { "nydusd".into() };
     let mut launch = Launch::new(&program, dir);
-    launch.image(&state.join("image.boot"), &state.join("nydusd.json"));
+    launch.image(&state.join(bootstrap::FILE_NAME), &state.join("nydusd.json"));
     launch.command().env(holder::VARIABLE, holder::ON).current_dir("/");
 
     let socket = &state.join("api.sock");
