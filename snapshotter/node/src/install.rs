@@ -1,6 +1,7 @@
 //! `install`: plans all changes, and then makes the snapshotter that of pods, with as few restarts as the node's images
 //! allow.
 
+mod nydus3;
 pub(crate) mod refusals;
 
 use std::path::{Path, PathBuf};
@@ -87,6 +88,9 @@ async fn configure(node: &Node, options: &Options) -> Result<()> {
         say!("note: {caveat}");
     }
     if options.dry_run {
+        if plan.replaces_nydus3 {
+            nydus3::print_images(&plan.containerd.client()).await?;
+        }
         plan.print();
         return Ok(());
     }
@@ -104,6 +108,7 @@ struct Plan<'a> {
     old_root: Option<PathBuf>,
     containerd: Containerd,
     dump: Dump,
+    replaces_nydus3: bool,
     edits: Edits,
     /// What the operator has to do with `edits`, if they cannot be made here.
     manual_step: Option<String>,
@@ -129,6 +134,7 @@ impl<'a> Plan<'a> {
             takes_over: options.take_over,
         };
         request.check(&containerd, &dump, journal).await?;
+        let replaces_nydus3 = request.replaces_nydus3(&dump, journal);
 
         let new_root = root::replacement(&containerd, &dump, &snapshotter.root)?;
         let old_root = new_root.map(|new| std::mem::replace(&mut snapshotter.root, new));
@@ -174,6 +180,7 @@ impl<'a> Plan<'a> {
             old_root,
             containerd,
             dump,
+            replaces_nydus3,
             edits,
             manual_step,
             keychain,
@@ -216,6 +223,9 @@ impl<'a> Plan<'a> {
         start_snapshotter(&self.snapshotter).await?;
         if wants_differ(&self.snapshotter) {
             differ::unit::install()?;
+        }
+        if self.replaces_nydus3 {
+            nydus3::remove_images(&containerd.client()).await?;
         }
         // This warns if containerd's proxy is not an HTTP proxy, and the snapshotter has none of its own.
         if let Some((what, fix)) = proxy::missing(&containerd.service)? {

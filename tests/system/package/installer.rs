@@ -10,6 +10,7 @@ use super::testbed::{APP, COUNT_STARTS, SWEEP, Testbed, convert, replace_contain
 
 const FILES: &str = "sha256sum /etc/containerd/config.toml /etc/nydus/config.toml; ls /var/lib";
 
+const NYDUS3: &str = "/run/nydus-snapshotter/nydus-snapshotter.sock";
 const OTHER_PLUGIN: &str = r#"printf '[proxy_plugins.nydus]\ntype = "snapshot"\naddress = "/run/other.sock"\n'"#;
 const OTHER_SNAPSHOTTER: &str = r#"printf '[plugins.%s]\nsnapshotter = "native"\ndiscard_unpacked_layers = true\n' \
   '"io.containerd.grpc.v1.cri".containerd' '"io.containerd.cri.v1.images"'"#;
@@ -32,6 +33,7 @@ async fn restarts_are_few_and_refusals_have_none() -> Result<()> {
     node.sh("shoal-*/install.sh; cp /etc/containerd/config.toml first.toml")?;
     node.sh(COUNT_STARTS)?;
     refuses_other_products(node).await?;
+    takes_over_from_nydus3(node).await?;
     keeps_images_on_adopted_base(node).await?;
     waits_and_restarts_once(node).await?;
     retries_after_fallback(node).with_context(|| node.sh("journalctl -u shoal-fallback").unwrap_or_default())?;
@@ -121,6 +123,44 @@ async fn refuses_other_products(node: &Machine) -> Result<()> {
     ensure!(node.cri().await?.run("taken", &image, &["/bin/true"]).await?.code == 0);
     node.sh("shoal-node retire --wait; grep native /etc/containerd/config.toml")
         .map(drop)
+}
+
+/// A second snapshotter of this build stands in for that of Nydus 3, at its socket.
+async fn takes_over_from_nydus3(node: &Machine) -> Result<()> {
+    node.sh("shoal-*/install.sh")?;
+    node.sh(&format!(
+        "systemd-run --unit other containerd-nydus-grpc --root /var/lib/other --address {NYDUS3} --log-to-stdout \
+         --nydusd-config /etc/nydus/nydusd-config.json"
+    ))?;
+    node.until(&format!("test -S {NYDUS3}"))?;
+    let cri = OTHER_SNAPSHOTTER.replace("native", "nydus");
+    let cri = cri.replace("discard_unpacked_layers = true", "disable_snapshot_annotations = false");
+    configure(
+        node,
+        &format!("{}; {cri}", OTHER_PLUGIN.replace("/run/other.sock", NYDUS3)),
+    )?;
+    convert(node, 1)?;
+    let image = format!("{APP}:1-nydus");
+    let cri = node.cri().await?;
+    cri.pull(&image).await?;
+    let container = cri.start("old", &image, &["/bin/sleep", "1000"]).await?;
+
+    ensure_refused(node, "", "is that of Nydus 3")?;
+    ensure_refused(node, "--take-over", "Nydus 3 has the files of")?;
+    cri.remove(container).await?;
+    cri.remove_pods().await?;
+    node.sh(&format!(
+        "shoal-node install --take-over --dry-run | grep 'would remove .*{image}'"
+    ))?;
+    ensure!(cri.has_image(&image).await?);
+
+    node.sh("shoal-node install --take-over; systemctl stop other")?;
+    let cri = node.cri().await?;
+    ensure!(!cri.has_image(&image).await?);
+    cri.pull(&image).await?;
+    ensure!(cri.run("new", &image, &["/bin/true"]).await?.code == 0);
+    cri.remove_pods().await?;
+    cri.remove_image(&image).await
 }
 
 /// The base of these images exists only in overlayfs, and its own image is gone.

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 
+use super::nydus3;
 use crate::containerd::Containerd;
 use crate::images;
 use crate::kubelet::Kubelet;
@@ -35,6 +36,9 @@ impl Request<'_> {
         if !self.takes_over && !journal.kept.is_falling_back {
             self.refuse_other_products(containerd, dump, journal)?;
         }
+        if self.replaces_nydus3(dump, journal) {
+            nydus3::ensure_unused(&containerd.client()).await?;
+        }
         let Some(other) = dump.other_snapshotter().filter(|_| self.edits_containerd) else {
             return Ok(());
         };
@@ -49,6 +53,11 @@ impl Request<'_> {
         Ok(())
     }
 
+    /// Returns whether containerd's plugin `nydus` is that of Nydus 3.
+    pub(super) fn replaces_nydus3(&self, dump: &Dump, journal: &Journal) -> bool {
+        nydus3::is_plugin(dump, &[self.socket, &journal.kept.socket])
+    }
+
     /// Fails if the installation would replace another product's snapshotter, plugin or image endpoint.
     fn refuse_other_products(&self, containerd: &Containerd, dump: &Dump, journal: &Journal) -> Result<()> {
         if let Some(other) = dump.other_snapshotter().filter(|_| self.edits_containerd) {
@@ -60,9 +69,16 @@ impl Request<'_> {
             bail!("pods use the snapshotter {other}{origin}. {MIRROR_ALONE}. To replace it, {TAKE_OVER}");
         }
         if let Some(address) = dump.other_plugin(&[self.socket, &journal.kept.socket]) {
+            let (owner, effect) = match self.replaces_nydus3(dump, journal) {
+                true => (
+                    "that of Nydus 3",
+                    ". That removes its lazy images, so that they are pulled again",
+                ),
+                false => ("another product's", ""),
+            };
             bail!(
-                "containerd's proxy_plugins.nydus is another product's, at {address}. {MIRROR_ALONE}. To replace \
-                 it for good, remove its containers, and {TAKE_OVER}"
+                "containerd's proxy_plugins.nydus is {owner}, at {address}. {MIRROR_ALONE}. To replace it for good, \
+                 remove its containers, and {TAKE_OVER}{effect}"
             );
         }
         if let Some(kubelet) = self.kubelet
