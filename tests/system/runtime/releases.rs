@@ -1,7 +1,5 @@
 //! Upgrades from the last release, and rollbacks to it.
 
-use std::fs;
-
 use anyhow::{Context as _, Result, ensure};
 use nydus_test_support::needs::released;
 use nydus_test_support::wait;
@@ -24,24 +22,19 @@ async fn released_root_is_upgraded_rolled_back_and_upgraded_again() -> Result<()
     let registry = Registry::start(&scratch.dir("registry")?)?;
     let client = image::client(&registry.host)?;
     let mut stack = Stack::start(&scratch.dir("n")?, &registry.host, "nydus", None)?;
-    let version = stack.dir.join("snap/version");
-    // The root is still empty, so it is then as the last release makes it.
-    fs::remove_file(&version)?;
 
     let current = programs()?;
     let mut images = Vec::new();
-    // The programs, the nydusd that then serves, and the compressor of the round's image. Images with the same blobs share
-    // files, which the last release cannot take over.
+    // The programs, and the compressor of the round's image. Images with the same blobs share files.
     let rounds = [
-        (released, released, "zstd"),
-        (&current, &current, "lz4_block"),
-        (released, released, "zstd"),
-        (&current, &current, "zstd"),
-        (released, &current, "zstd"),
+        (released, "zstd"),
+        (&current, "lz4_block"),
+        (released, "zstd"),
+        (&current, "zstd"),
+        (released, "zstd"),
     ];
-    for (round, (programs, serving, compressor)) in rounds.into_iter().enumerate() {
+    for (round, (programs, compressor)) in rounds.into_iter().enumerate() {
         stack.switch_to(programs)?;
-        ensure!(version.exists() == (round > 0));
 
         // Each release pulls an image, and runs those of all earlier rounds.
         let name = format!("app{round}");
@@ -57,17 +50,14 @@ async fn released_root_is_upgraded_rolled_back_and_upgraded_again() -> Result<()
             let output = stack.output(image, &format!("{name}-{round}"), &["/bin/sh", "-c", &script])?;
             ensure!(output.ends_with(&format!("checked\n{name}")), "round {round}: {output}");
         }
-        wait::until("the outcome of the upgrade", || {
-            stack.log().contains("upgrade failed") == (programs != serving)
-        })?;
         wait::until("the nydusd of this round", || {
-            let runs = |pid: &nix::unistd::Pid| nydusd_api::holder::runs(pid.as_raw(), &serving.join("nydusd"));
+            let runs = |pid: &nix::unistd::Pid| nydusd_api::holder::runs(pid.as_raw(), &programs.join("nydusd"));
             stack.processes("nydusd").iter().any(|pid| runs(pid).unwrap_or(false))
         })?;
     }
     let log = stack.log();
     ensure!(
-        log.contains("nydusd upgraded") && !log.contains("cannot migrate"),
+        log.contains("nydusd upgraded") && !log.contains("upgrade failed") && !log.contains("cannot migrate"),
         "{log}"
     );
     Ok(())
