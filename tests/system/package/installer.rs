@@ -128,9 +128,10 @@ async fn refuses_other_products(node: &Machine) -> Result<()> {
 /// A second snapshotter of this build stands in for that of Nydus 3, at its socket.
 async fn takes_over_from_nydus3(node: &Machine) -> Result<()> {
     node.sh("shoal-*/install.sh")?;
+    node.sh("mkdir -p /run/nydus-snapshotter; printf 'version = 1\\n[system]\\nenable = false\\n' >other.toml")?;
     node.sh(&format!(
-        "systemd-run --unit other containerd-nydus-grpc --root /var/lib/other --address {NYDUS3} --log-to-stdout \
-         --nydusd-config /etc/nydus/nydusd-config.json"
+        "systemd-run --unit other containerd-nydus-grpc --config /srv/other.toml --root /var/lib/other \
+         --address {NYDUS3} --nydusd-config /etc/nydus/config.json"
     ))?;
     node.until(&format!("test -S {NYDUS3}"))?;
     let cri = OTHER_SNAPSHOTTER.replace("native", "nydus");
