@@ -11,6 +11,7 @@ use super::testbed::{APP, COUNT_STARTS, SWEEP, Testbed, convert, replace_contain
 const FILES: &str = "sha256sum /etc/containerd/config.toml /etc/nydus/config.toml; ls /var/lib";
 
 const NYDUS3: &str = "/run/nydus-snapshotter/nydus-snapshotter.sock";
+const OTHER_ROOT: &str = "/var/lib/containerd/other";
 const OTHER_PLUGIN: &str = r#"printf '[proxy_plugins.nydus]\ntype = "snapshot"\naddress = "/run/other.sock"\n'"#;
 const OTHER_SNAPSHOTTER: &str = r#"printf '[plugins.%s]\nsnapshotter = "native"\ndiscard_unpacked_layers = true\n' \
   '"io.containerd.grpc.v1.cri".containerd' '"io.containerd.cri.v1.images"'"#;
@@ -33,7 +34,6 @@ async fn restarts_are_few_and_refusals_have_none() -> Result<()> {
     node.sh("shoal-*/install.sh; cp /etc/containerd/config.toml first.toml")?;
     node.sh(COUNT_STARTS)?;
     refuses_other_products(node).await?;
-    takes_over_from_nydus3(node).await?;
     keeps_images_on_adopted_base(node).await?;
     waits_and_restarts_once(node).await?;
     retries_after_fallback(node).with_context(|| node.sh("journalctl -u shoal-fallback").unwrap_or_default())?;
@@ -126,12 +126,21 @@ async fn refuses_other_products(node: &Machine) -> Result<()> {
 }
 
 /// A second snapshotter of this build stands in for that of Nydus 3, at its socket.
-async fn takes_over_from_nydus3(node: &Machine) -> Result<()> {
-    node.sh("shoal-*/install.sh")?;
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: builds a package and boots a machine"]
+async fn node_is_taken_over_from_nydus3() -> Result<()> {
+    let Some(testbed) = Testbed::boot(1).await? else {
+        return Ok(());
+    };
+    let node = &testbed.nodes[0];
+    replace_containerd(node, custom_binaries().last())?;
+    deliver(Format::Tarball, Release::Current, &testbed.nodes)?;
+    node.sh("tar -xzf shoal-*.tar.gz; shoal-*/install.sh; cp /etc/containerd/config.toml first.toml")?;
+    node.sh(COUNT_STARTS)?;
     node.sh("mkdir -p /run/nydus-snapshotter; printf 'version = 1\\n[system]\\nenable = false\\n' >other.toml")?;
     node.sh(&format!(
-        "systemd-run --unit other containerd-nydus-grpc --config /srv/other.toml --root /var/lib/other \
-         --address {NYDUS3} --nydusd-config /etc/nydus/config.json"
+        "systemd-run --unit other containerd-nydus-grpc --config /srv/other.toml \
+         --root {OTHER_ROOT} --address {NYDUS3} --nydusd-config /etc/nydus/config.json"
     ))?;
     node.until(&format!("test -S {NYDUS3}"))?;
     let cri = OTHER_SNAPSHOTTER.replace("native", "nydus");
@@ -160,8 +169,7 @@ async fn takes_over_from_nydus3(node: &Machine) -> Result<()> {
     ensure!(!cri.has_image(&image).await?);
     cri.pull(&image).await?;
     ensure!(cri.run("new", &image, &["/bin/true"]).await?.code == 0);
-    cri.remove_pods().await?;
-    cri.remove_image(&image).await
+    Ok(())
 }
 
 /// The base of these images exists only in overlayfs, and its own image is gone.
