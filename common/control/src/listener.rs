@@ -161,6 +161,7 @@ impl Routes {
             serving.as_mut().graceful_shutdown();
             serving.await
         };
+        let draining = connection.slot.activity.drive(draining);
         let from = connection.slot.activity.from;
         tokio::select! {
             ended = draining => ended.unwrap_or_else(|error| tracing::trace!(%from, %error, "connection failed")),

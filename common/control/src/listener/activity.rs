@@ -36,6 +36,8 @@ struct State {
     /// The end of a response may wait in hyper's buffer after its request is over.
     is_write_blocked: bool,
     first_read: Option<Instant>,
+    /// A thread works for the connection, and may hold a request that is not counted yet, or an unwritten response.
+    is_polled: bool,
     /// While it is open.
     socket: Option<RawFd>,
 }
@@ -51,6 +53,20 @@ enum Phase {
 impl State {
     fn is_busy(&self) -> bool {
         self.requests > 0 || self.is_write_blocked
+    }
+
+    fn idle_since(&self) -> Option<Instant> {
+        /// A caller needs a moment to send its request.
+        const GRACE: Duration = Duration::from_millis(100);
+        /// A silent tunnel may be waiting for the registry.
+        const TUNNEL_GRACE: Duration = Duration::from_secs(3);
+        let grace = if self.phase == Phase::Tunnel {
+            TUNNEL_GRACE
+        } else {
+            GRACE
+        };
+        let since = self.first_read.map_or(self.since, |read| read.max(self.since));
+        (!self.is_busy() && !self.is_polled).then(|| since + grace)
     }
 }
 
@@ -88,13 +104,25 @@ impl Activity {
         lock(&self.state).socket = socket;
     }
 
-    /// Whether the caller has sent bytes that this process has not read yet. On a busy node that can last longer than
-    /// any grace.
-    pub(super) fn has_unread(&self) -> bool {
-        let flags = MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT;
-        lock(&self.state)
-            .socket
-            .is_some_and(|socket| recv(socket, &mut [0], flags) == Ok(1))
+    /// Drives the connection's future. The connection is not idle while a thread is in it, however long that thread
+    /// waits for a processor.
+    pub(super) async fn drive<T>(&self, serving: impl Future<Output = T>) -> T {
+        let mut serving = std::pin::pin!(serving);
+        std::future::poll_fn(|context| {
+            lock(&self.state).is_polled = true;
+            let outcome = serving.as_mut().poll(context);
+            lock(&self.state).is_polled = false;
+            outcome
+        })
+        .await
+    }
+
+    /// Whether it is idle, and the caller has sent no bytes that this process has yet to read. One lock covers both
+    /// looks, or a request that is read between them would escape both.
+    pub(super) fn can_be_closed(&self) -> bool {
+        let state = lock(&self.state);
+        let has_unread = |socket| recv(socket, &mut [0], MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT) == Ok(1);
+        state.idle_since().is_some_and(|since| since <= Instant::now()) && !state.socket.is_some_and(has_unread)
     }
 
     pub(super) fn note_read(&self) {
@@ -118,18 +146,7 @@ impl Activity {
 
     /// Returns since when closing it would interrupt nothing; that may be in the future.
     pub(super) fn idle_since(&self) -> Option<Instant> {
-        /// A caller needs a moment to send its request.
-        const GRACE: Duration = Duration::from_millis(100);
-        /// A silent tunnel may be waiting for the registry.
-        const TUNNEL_GRACE: Duration = Duration::from_secs(3);
-        let state = lock(&self.state);
-        let grace = if state.phase == Phase::Tunnel {
-            TUNNEL_GRACE
-        } else {
-            GRACE
-        };
-        let since = state.first_read.map_or(state.since, |read| read.max(state.since));
-        (!state.is_busy()).then(|| since + grace)
+        lock(&self.state).idle_since()
     }
 
     pub(super) async fn timed_out(&self, silence: Duration) {

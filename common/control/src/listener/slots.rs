@@ -172,7 +172,7 @@ impl Table {
         // A look at a socket is a system call, so only the best candidates get one.
         let mut candidates = BinaryHeap::from_iter(candidates);
         std::iter::from_fn(|| candidates.pop())
-            .find(|(_, theirs, _, number)| *theirs > own + 1 || !self.taken[number].has_unread())
+            .find(|(_, theirs, _, number)| *theirs > own + 1 || self.taken[number].can_be_closed())
             .map(|(.., number)| number)
     }
 }

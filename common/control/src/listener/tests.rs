@@ -169,3 +169,13 @@ async fn connection_with_unread_request_is_not_idle() {
     sleep(SECOND).await;
     assert!(slots.for_connection(pod(1)).is_some());
 }
+
+#[tokio::test(start_paused = true)]
+async fn connection_is_not_idle_while_its_thread_works() {
+    let slots = slots(1);
+    let slot = slots.for_connection(pod(1)).unwrap();
+    sleep(SECOND).await;
+    let newcomer = slot.activity.drive(async { slots.for_connection(pod(1)) }).await;
+    assert!(newcomer.is_none());
+    assert!(slots.for_connection(pod(1)).is_some());
+}
