@@ -29,6 +29,9 @@ pub(crate) enum FsError {
     /// No such name.
     #[error("no such name")]
     NoEntry,
+    /// No file can have such a long name.
+    #[error("the name is too long")]
+    NameTooLong,
     /// The image that the inode belongs to was unmounted.
     #[error("the image was unmounted")]
     Unmounted,
@@ -95,6 +98,7 @@ impl FsError {
         match self {
             Self::Read(_) | Self::Format(_) | Self::Gap { .. } | Self::Reply(_) => Errno::EIO,
             Self::NoEntry => Errno::ENOENT,
+            Self::NameTooLong => Errno::ENAMETOOLONG,
             Self::Unmounted => Errno::ESTALE,
             Self::NoAttribute => Errno::ENODATA,
             Self::Range => Errno::ERANGE,

@@ -37,6 +37,8 @@ use stat::{link_stat, pseudo_stat, stat_of};
 
 /// Upstream's timeout for replies that never expire.
 const FOREVER: Duration = Duration::from_secs(1 << 32);
+/// The bytes of the longest name. The kernel passes longer ones on.
+const MAX_NAME: u8 = 255;
 
 #[derive(Debug, Clone)]
 pub(super) struct Filesystem {
@@ -233,6 +235,7 @@ impl FileSystem for Filesystem {
             parent,
             |instance, dir| match load(&instance)?.bootstrap.lookup(dir, name)? {
                 Some(ino) => self.entry(instance, ino),
+                None if name.len() > MAX_NAME.into() => Err(FsError::NameTooLong),
                 // Node 0 is a negative entry.
                 None => Ok(Entry {
                     entry_timeout: FOREVER,
@@ -333,7 +336,7 @@ impl FileSystem for Filesystem {
 
     fn statfs(&self, _ctx: &Context, node: u64) -> io::Result<statvfs64> {
         let mut stats = empty_statvfs();
-        stats.f_namemax = 255;
+        stats.f_namemax = MAX_NAME.into();
         stats.f_bsize = 512;
         stats.f_frsize = 512;
         self.image(

@@ -217,6 +217,10 @@ fn mount_options_match_upstream() {
     assert!(mounts.lines().any(|other| other == line), "{line}\n{mounts}");
     let error = File::create(sandbox.mnt().join("new")).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(nix::errno::Errno::EROFS as i32));
+    for (length, errno) in [(255, nix::errno::Errno::ENOENT), (256, nix::errno::Errno::ENAMETOOLONG)] {
+        let error = File::open(sandbox.mnt().join("n".repeat(length))).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(errno as i32));
+    }
 }
 
 #[test]
