@@ -1,5 +1,5 @@
-//! Uses the time in which containerd reads an image's configuration: fetches the bootstrap of a Nydus image, and tells
-//! the snapshotter of the pull. That saves it a round trip.
+//! Uses the time in which containerd reads an image's configuration: fetches the layers that a start of a Nydus image
+//! needs whole, and tells the snapshotter of the pull. That saves it a round trip.
 
 use std::sync::{Arc, Mutex};
 
@@ -19,6 +19,8 @@ use super::{Proxy, manifest, text};
 use crate::origin::Origin;
 
 const BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
+/// Marks the ondemand layer of Nydus 3, which has the data of a recorded start.
+const ONDEMAND: &str = "containerd.io/snapshot/nydus-blob-optimized";
 /// Those that may come before the waiting snapshotter has got the first.
 const MAX_ANNOUNCEMENTS: usize = 16;
 const MAX_FOREIGN: usize = 4096;
@@ -60,7 +62,24 @@ impl Announcements {
 impl Proxy {
     /// `answer` has the headers of a successful response. containerd reads only the manifests that it lacks.
     pub(super) fn look_ahead(self: &Arc<Self>, parsed: &ParsedRequest, answer: &HeaderMap) {
-        let Some((target, range)) = self.announce(parsed, answer) else {
+        let Some(manifest) = self.announce(parsed, answer) else {
+            return;
+        };
+        let Some(bootstrap) = bootstrap_of(&manifest) else {
+            return;
+        };
+        let ondemand = manifest
+            .layers
+            .iter()
+            .rfind(|layer| layer.annotation(ONDEMAND).is_some());
+        for layer in std::iter::once(bootstrap).chain(ondemand) {
+            self.fetch_ahead(parsed, layer);
+        }
+    }
+
+    /// Fetches a layer into the cache, with the rights of the caller that has read its manifest.
+    fn fetch_ahead(self: &Arc<Self>, parsed: &ParsedRequest, layer: &Descriptor) {
+        let Some((target, range)) = whole_layer(parsed, layer) else {
             return;
         };
         let Ok(permit) = self.requests.clone().try_acquire_owned() else {
@@ -70,6 +89,8 @@ impl Proxy {
         let request = ParsedRequest {
             target,
             head: true,
+            // nydusd verifies each chunk, so the mirror need not hash the layer during the start.
+            verifies: layer.annotation(ONDEMAND).is_some(),
             ..parsed.clone()
         };
         let headers = HeaderMap::from_iter([
@@ -78,15 +99,15 @@ impl Proxy {
         ]);
         let own = self.clone();
         self.tasks.spawn(async move {
-            // containerd's own request meets the same failure, and reports it.
+            // The request of containerd or nydusd meets the same failure, and reports it.
             if let Err(failure) = Box::pin(own.execute(&request, &headers, None, permit)).await {
-                tracing::debug!(%failure, "cannot fetch a bootstrap ahead");
+                tracing::debug!(%failure, "cannot fetch a layer ahead");
             }
         });
     }
 
-    /// Announces the manifest of an image for this platform, and returns its bootstrap with the range of all its bytes.
-    fn announce(&self, parsed: &ParsedRequest, answer: &HeaderMap) -> Option<(Target, HeaderValue)> {
+    /// Announces the manifest of an image for this platform, and returns it.
+    fn announce(&self, parsed: &ParsedRequest, answer: &HeaderMap) -> Option<Manifest> {
         let is_manifest = matches!(parsed.target, Target::Manifest { .. } | Target::Tag { .. });
         if !is_manifest || parsed.head || parsed.containerd.is_none() {
             return None;
@@ -97,23 +118,30 @@ impl Proxy {
         let kept = self.manifests.kept_manifest(&origin, manifest::digest_of(answer)?)?;
         let manifest = serde_json::from_slice::<Manifest>(&kept.body).ok()?;
         self.announcements.note_platforms(&manifest);
-        if lock(&self.announcements.foreign).contains_key(&kept.digest) {
+        if manifest.layers.is_empty() || lock(&self.announcements.foreign).contains_key(&kept.digest) {
             return None;
         }
-        let top = manifest.layers.last()?;
-        let bootstrap = top.annotation(BOOTSTRAP).and(top.sha256());
         let announcement = Announcement {
             image: format!("{registry}/{repo}@sha256:{}", kept.digest),
             manifest: String::from_utf8_lossy(&kept.body).into_owned(),
-            is_converted: bootstrap.is_some(),
+            is_converted: bootstrap_of(&manifest).is_some(),
         };
         // The send fails only if no snapshotter is polling.
         drop(self.announcements.sender.send(announcement));
-        let target = Target::Blob {
-            repo: repo.to_owned(),
-            digest: bootstrap?,
-        };
-        // Without its end, the first piece would be requested alone, to learn the size.
-        Some((target, text(&format!("bytes=0-{}", top.size?.checked_sub(1)?))))
+        Some(manifest)
     }
+}
+
+fn bootstrap_of(manifest: &Manifest) -> Option<&Descriptor> {
+    manifest.layers.last().filter(|top| top.annotation(BOOTSTRAP).is_some())
+}
+
+/// Returns a layer of the request's repository, with the range of all its bytes.
+fn whole_layer(parsed: &ParsedRequest, layer: &Descriptor) -> Option<(Target, HeaderValue)> {
+    let target = Target::Blob {
+        repo: parsed.target.repo()?.to_owned(),
+        digest: layer.sha256()?,
+    };
+    // Without its end, the first piece would be requested alone, to learn the size.
+    Some((target, text(&format!("bytes=0-{}", layer.size?.checked_sub(1)?))))
 }

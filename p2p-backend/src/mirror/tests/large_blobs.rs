@@ -146,25 +146,31 @@ async fn blob_that_cannot_be_checked_later_is_checked_for_containerd() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bootstrap_is_fetched_when_containerd_reads_its_manifest() {
+async fn layers_of_a_start_are_fetched_when_containerd_reads_their_manifest() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
     let node = Node::start(dir.path(), &origin, "").await;
-    for (annotation, is_fetched) in [("other", false), ("containerd.io/snapshot/nydus-bootstrap", true)] {
-        let content = random_bytes(3 * MIB, annotation.len() as u64);
-        let path = origin.blob("a", &content);
-        let digest = path.rsplit('/').next();
-        let layer = serde_json::json!({"digest": digest, "size": content.len(), "annotations": {annotation: "true"}});
-        origin.manifest(
-            "a",
-            "1",
-            &serde_json::json!({"schemaVersion": 2, "layers": [layer]}).to_string(),
-        );
+    let mut seeds = 0..;
+    for image in [
+        [("nydus-blob-optimized", false), ("other", false)],
+        [("nydus-blob", false), ("nydus-bootstrap", true)],
+        [("nydus-blob-optimized", true), ("nydus-bootstrap", true)],
+    ] {
+        let contents = image.map(|_| random_bytes(3 * MIB, seeds.next().unwrap()));
+        let paths = contents.each_ref().map(|content| origin.blob("a", content));
+        let layers = [0, 1].map(|at| {
+            let annotations = serde_json::json!({format!("containerd.io/snapshot/{}", image[at].0): "true"});
+            serde_json::json!({"digest": paths[at].rsplit('/').next(), "size": 3 * MIB, "annotations": annotations})
+        });
+        let manifest = serde_json::json!({"schemaVersion": 2, "layers": layers});
+        origin.manifest("a", "1", &manifest.to_string());
         as_containerd(&node, "/v2/a/manifests/1").await.unwrap();
         node.settle().await;
 
-        origin.take_sent();
-        assert!(as_containerd(&node, &path).await.unwrap() == content);
-        assert_eq!(origin.sent() == 0, is_fetched, "{annotation}");
+        for (at, (annotation, is_fetched)) in image.into_iter().enumerate() {
+            origin.take_sent();
+            assert!(as_containerd(&node, &paths[at]).await.unwrap() == contents[at]);
+            assert_eq!(origin.sent() == 0, is_fetched, "{annotation} in {image:?}");
+        }
     }
 }
