@@ -30,6 +30,7 @@ use nydus_node::labels::IdMap;
 use nydus_node::layout::Layout;
 use nydus_node::template;
 use nydus_registry::BackendKind;
+use nydus_registry::registry::{Reference, lending};
 use nydusd_api::cache::CacheReport;
 use nydusd_api::client::{Client, ClientError};
 use nydusd_api::config::Template;
@@ -741,7 +742,12 @@ impl Inner {
 
         // A dedicated daemon got its image on its command line.
         if daemon.serves == Scope::All {
-            request_mount(daemon, image, &prepared.bootstrap, prepared.config).await?;
+            let reference = instance.image.as_ref().and_then(|name| name.parse::<Reference>().ok());
+            let request = MountRequest {
+                tokens: reference.map_or_else(Vec::new, |it| lending::recent(it.repository())),
+                ..MountRequest::rafs(prepared.bootstrap.to_string_lossy(), prepared.config)
+            };
+            request_mount(daemon, image, request).await?;
         }
         let owner = root_owner(self.layout.rafs(image)).await?;
 
@@ -1098,8 +1104,8 @@ impl Inner {
 }
 
 /// Asks the shared daemon to mount an image.
-async fn request_mount(daemon: &Daemon, image: u64, bootstrap: &Path, config: String) -> Result<(), ServeError> {
-    let request = Arc::new(MountRequest::rafs(bootstrap.to_string_lossy(), config));
+async fn request_mount(daemon: &Daemon, image: u64, request: MountRequest) -> Result<(), ServeError> {
+    let request = Arc::new(request);
     let mount = |client: Client| {
         let request = request.clone();
         async move { client.mount(&format!("/{image}"), &request).await }

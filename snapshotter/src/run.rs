@@ -22,6 +22,7 @@ use nydus_node::programs;
 use nydus_node::registries;
 use nydus_node::template;
 use nydus_registry::BackendKind;
+use nydus_registry::registry::lending;
 use nydusd_api::config::Template;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::StreamExt as _;
@@ -168,6 +169,7 @@ async fn start_components(mut config: Config) -> Result<Components> {
         // A snapshotter at another address may belong to another containerd.
         containerd: (config.address == Path::new(config::ADDRESS)).then(|| config::sections::CONTAINERD.into()),
     };
+    lending::keep_tokens();
     let hosts = Watcher::start(options, layout.hosts(), mirror.clone(), daemons.repositories().caller());
     tokio::spawn(trim_heap_periodically());
     lend_providers(lent, mirror.clone());

@@ -10,6 +10,7 @@ pub(crate) mod doctor;
 mod estargz;
 mod golden;
 mod hosts;
+mod logins;
 mod many_layers;
 mod nydus3;
 mod ownership;

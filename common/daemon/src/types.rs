@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use nydus_registry::registry::lending::LentToken;
 use serde::{Deserialize, Serialize};
 
 /// The state of a daemon.
@@ -89,6 +90,9 @@ pub struct MountRequest {
     /// Paths to prefetch.
     #[serde(default)]
     pub prefetch_files: Option<Vec<String>>,
+    /// The tokens with which Shoal's snapshotter has just read the repository.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tokens: Vec<LentToken>,
 }
 
 impl MountRequest {
@@ -99,6 +103,7 @@ impl MountRequest {
             source: source.into(),
             config: config.into(),
             prefetch_files: None,
+            tokens: Vec::new(),
         }
     }
 }

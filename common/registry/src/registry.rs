@@ -13,6 +13,7 @@ mod call;
 mod endpoint;
 mod error;
 pub mod head;
+pub mod lending;
 mod login;
 mod manifest;
 pub(crate) mod objects;

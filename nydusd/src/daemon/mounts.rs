@@ -23,13 +23,18 @@ impl Daemon {
         if self.0.namespace.get(mountpoint).is_some() {
             return Err(TreeError::Exists.into());
         }
-        self.mount(spec(mountpoint, request)?)
+        let instance = self.open(spec(mountpoint, request)?)?;
+        instance.route().borrow_tokens(&request.tokens);
+        self.serve_image(&instance)
     }
 
     /// Mounts an image. Blocks.
     pub fn mount(&self, spec: Spec) -> Result<(), DaemonError> {
-        let instance = self.open(spec)?;
-        let borrowed = self.borrow_files(&instance).map(Arc::new);
+        self.serve_image(&self.open(spec)?)
+    }
+
+    fn serve_image(&self, instance: &Arc<Instance>) -> Result<(), DaemonError> {
+        let borrowed = self.borrow_files(instance).map(Arc::new);
         let mounted = self.0.namespace.mount(instance.clone(), borrowed.clone());
         match borrowed {
             // No table has taken the list.

@@ -6,8 +6,10 @@ mod removals;
 use std::ops::Range;
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use nydus_test_support::registry::MockRegistry;
 use nydus_test_support::wait;
+use nydus_tests::image::converted::fetch;
 use nydus_tests::image::rawtar::{dir, file, symlink, tar};
 use nydus_tests::image::signed::Key;
 use nydus_tests::image::versions::Version;
@@ -83,6 +85,21 @@ impl Site {
     }
 
     /// Returns the setup of a node whose nydusd has no source but the registry.
+    /// Copies the converted image of a repository to the mock.
+    pub(super) async fn copy_image(&self, repository: &str, mock: &MockRegistry) -> Result<()> {
+        let client = image::client(&self.registry.host)?;
+        let manifest = client.manifest(repository, "1").await?;
+        let text = std::str::from_utf8(&manifest.bytes)?;
+        let parsed: serde_json::Value = serde_json::from_str(text)?;
+        let layers = parsed["layers"].as_array().context("a manifest has layers")?;
+        for descriptor in layers.iter().chain([&parsed["config"]]) {
+            let (_, bytes) = fetch(&client, repository, descriptor).await?;
+            mock.blob(repository, &bytes);
+        }
+        mock.manifest(repository, "1", text);
+        Ok(())
+    }
+
     pub(super) fn setup(&self) -> Setup {
         Setup {
             containerd: custom_binaries().pop(),

@@ -20,7 +20,7 @@ use super::login::{Login, is_denial};
 use super::pauses::{self, Attempt, Extent};
 use super::redirect::is_redirect;
 use super::token::{CHALLENGER, MARK, TokenKey};
-use super::{Challenge, Client, Refusal, RegistryError, challenges, secret};
+use super::{Challenge, Client, Refusal, RegistryError, challenges, lending, secret};
 use crate::credentials::Credential;
 use crate::http::{authority, is_loopback, loggable};
 
@@ -229,8 +229,11 @@ impl Client {
                 _ => self.send(request, call.patience).await?,
             };
             self.log_warnings(&response);
-            if let Authorization::Token(_, key, text, _) = &proof {
+            if let Authorization::Token(_, key, text, challenger) = &proof {
                 login.identity().note_answer(key, text, call, response.status());
+                if login.is_own() {
+                    lending::note_answer(self, call, key, text, challenger.as_ref(), response.status());
+                }
             }
             // Only this node's mirror may pause this node's logins.
             if let Some(report) = response.headers().get(pauses::REFUSED)

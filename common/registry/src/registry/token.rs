@@ -8,6 +8,7 @@
 //! registries is more common than a token that arrives old.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use http::header::{ACCEPT, AUTHORIZATION};
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use nydus_host::sync::lock;
 use reqwest::{Request, Response, Url};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::endpoint::TokenHosts;
@@ -46,7 +48,7 @@ pub const CHALLENGER: HeaderName = HeaderName::from_static("x-shoal-challenger")
 const MAX_RESPONSE: usize = 1 << 20;
 
 /// The token service and the scopes of a token.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct TokenKey {
     pub(super) realm: Url,
     pub(super) service: Option<String>,
@@ -84,6 +86,17 @@ enum Standing {
 }
 
 impl Token {
+    fn new(text: String, since: Instant, life: Duration) -> Self {
+        let life = life.min(MAX_LIFETIME);
+        Self {
+            text,
+            since,
+            renew: since + (life - MARGIN.min(life / 4)),
+            end: since + life,
+            standing: Standing::Good,
+        }
+    }
+
     fn is_dropped(&self) -> bool {
         matches!(self.standing, Standing::Suspected | Standing::Rejected)
     }
@@ -190,6 +203,23 @@ impl Identity {
     /// Lets the next request try the configured access token again, because requests fail without it too.
     pub(super) fn readmit_static(&self) {
         lock(&self.state).static_refused = false;
+    }
+
+    /// Returns the times of the arrival and the expiry of the token `text`, unless it was replaced.
+    pub(super) fn validity(&self, key: &TokenKey, text: &str) -> Option<Range<Instant>> {
+        let slot = lock(&self.state).slots.get(key).cloned()?;
+        let held = slot.try_lock().ok()?;
+        let token = held.token.as_ref().filter(|token| token.text == text)?;
+        Some(token.since..token.end)
+    }
+
+    /// Takes a token that another process has got with the same credential.
+    pub(super) fn adopt(&self, key: TokenKey, text: String, since: Instant, life: Duration) {
+        let held = Held {
+            token: Some(Token::new(text, since, life)),
+            failed: None,
+        };
+        lock(&self.state).slots.insert(key, Arc::new(held.into()));
     }
 
     /// Takes the registry's answer to a request with a token, unless that was replaced meanwhile. A 401 drops it.
@@ -535,13 +565,7 @@ fn parse(body: &[u8], now: Instant) -> Option<Token> {
         Some(seconds) if seconds >= 1.0 => Duration::from_secs_f64(seconds.min(MAX_LIFETIME.as_secs_f64())),
         _ => DEFAULT_LIFETIME,
     };
-    Some(Token {
-        text,
-        since: now,
-        renew: now + (life - MARGIN.min(life / 4)),
-        end: now + life,
-        standing: Standing::Good,
-    })
+    Some(Token::new(text, now, life))
 }
 
 #[cfg(test)]

@@ -6,12 +6,21 @@ use nydus_rafs::BlobId;
 
 use super::source::SourceRequest;
 use super::{Avoid, Route};
+use crate::registry::lending::{self, LentToken};
 
 /// A warm-up follows the registry's redirects for at most this many blobs, the largest ones, because each takes a
 /// connection of its own.
 const MAX_BLOBS: usize = 8;
 
 impl Route {
+    /// Takes those of the snapshotter's `tokens` that are for this route's repository, hosts and credential.
+    pub fn borrow_tokens(&self, tokens: &[LentToken]) {
+        let Some(sources) = self.remote() else { return };
+        for source in sources.all() {
+            lending::borrow(&source.client, &sources.repository, tokens);
+        }
+    }
+
     /// Prepares the first reads of `blobs`, which are given with their sizes in the registry.
     /// It tries once, and a failure does not mark the mirror or registry as unhealthy.
     pub async fn warm_up(&self, mut blobs: Vec<(BlobId, u64)>) {

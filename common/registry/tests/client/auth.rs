@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use http::HeaderValue;
-use nydus_registry::Credential;
-use nydus_registry::registry::{BlobRequest, Client, ClientOptions, RegistryError, Scheme};
+use nydus_registry::registry::{BlobRequest, Client, ClientOptions, RegistryError, Scheme, lending};
+use nydus_registry::{Credential, RouteOptions};
 use nydus_test_support::registry::digest;
 
+use crate::reader;
 use crate::server::{Framing, Reply, Seen, Server, client, long_timeouts, sample};
 
 fn user() -> Credential {
@@ -428,4 +429,36 @@ async fn new_credential_clears_cached_auth() {
     assert_eq!(read(&client).await.unwrap_err().status().unwrap(), 401);
     client.set_credential(user());
     read(&client).await.unwrap();
+}
+
+#[tokio::test]
+async fn token_is_lent_only_for_its_credential_and_host() {
+    lending::keep_tokens();
+    let service = Server::start(|_| token("good")).await;
+    let challenge = format!("Bearer realm={}, service=s", service.url("/t"));
+    let registry = Server::start(guarded(challenge.clone(), "Bearer good")).await;
+    let other = Server::start(guarded(challenge, "Bearer good")).await;
+    read(&client(&registry.host(), with_user())).await.unwrap();
+    let tokens = serde_json::to_string(&lending::recent("a/b")).unwrap();
+    let tokens: Vec<_> = serde_json::from_str(&tokens).unwrap();
+
+    for (origin, mirror, credential, is_lent) in [
+        (&registry, None, user(), true),
+        (&registry, None, Credential::Anonymous, false),
+        (&other, None, user(), false),
+        (&other, Some(&registry), user(), false),
+    ] {
+        let options = RouteOptions {
+            credential: Some(credential),
+            ..reader::options()
+        };
+        let mirrors = mirror.iter().map(|it| serde_json::json!({"host": it.url("")}));
+        let route = reader::route(&origin.host(), mirrors.collect(), options);
+        route.borrow_tokens(&tokens);
+        let asked = mirror.unwrap_or(origin);
+        let (logins, requests) = (service.seen().len(), asked.seen().len());
+        reader::read(&route).await.unwrap();
+        assert_eq!(service.seen().len() == logins, is_lent);
+        assert_eq!(asked.seen()[requests].header("authorization") == "Bearer good", is_lent);
+    }
 }

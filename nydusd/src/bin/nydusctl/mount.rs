@@ -70,9 +70,7 @@ pub(super) async fn run(client: impl FnOnce() -> Client, options: Options, raw: 
         .with_context(|| format!("could not read configuration {}", config.display()))?;
     let request = MountRequest {
         fs_type: options.kind.unwrap_or_default(),
-        source: options.source.unwrap_or_default(),
-        config: text,
-        prefetch_files: None,
+        ..MountRequest::rafs(options.source.unwrap_or_default(), text)
     };
     client
         .mount(&mountpoint, &request)

@@ -9,8 +9,6 @@ use anyhow::{Context as _, Result, ensure};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nydus_test_support::registry::{MockRegistry, Mode};
 use nydus_test_support::wait;
-use nydus_tests::image;
-use nydus_tests::image::converted::fetch;
 use nydus_tests::image::rawtar::{empty, file, tar};
 use nydus_tests::image::versions::Version;
 use nydus_tests::needs::{CONTAINERD, met};
@@ -58,7 +56,7 @@ impl Neighbors {
         let registry = MockRegistry::start();
         registry.confine_modes(TROUBLED);
         for repository in [HEALTHY, TROUBLED] {
-            copy_image(&site, repository, &registry).await?;
+            site.copy_image(repository, &registry).await?;
         }
         let setup = Setup {
             registry: registry.host.clone(),
@@ -127,21 +125,6 @@ impl Neighbors {
 
 fn weight(number: usize) -> String {
     format!("weight-{number}")
-}
-
-/// Copies the converted image of a repository to the mock.
-async fn copy_image(site: &Site, repository: &str, mock: &MockRegistry) -> Result<()> {
-    let client = image::client(&site.registry.host)?;
-    let manifest = client.manifest(repository, "1").await?;
-    let text = std::str::from_utf8(&manifest.bytes)?;
-    let parsed: serde_json::Value = serde_json::from_str(text)?;
-    let layers = parsed["layers"].as_array().context("a manifest has layers")?;
-    for descriptor in layers.iter().chain([&parsed["config"]]) {
-        let (_, bytes) = fetch(&client, repository, descriptor).await?;
-        mock.blob(repository, &bytes);
-    }
-    mock.manifest(repository, "1", text);
-    Ok(())
 }
 
 /// The younger image is the first choice for a shared read.
