@@ -49,7 +49,7 @@ pub(crate) fn span(ranges: impl Iterator<Item = Range<u64>>) -> Range<u64> {
 }
 
 /// Sorts `ranges`, and joins those that touch.
-pub(super) fn merge(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+pub(crate) fn merge(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.sort_by_key(|range| range.start);
     ranges.dedup_by(|next, last| {
         let touches = next.start <= last.end;

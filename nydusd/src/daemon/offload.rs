@@ -1,5 +1,7 @@
 //! Serves the node's mirror the pieces that the cache has byte for byte ([`nydus_control::offload`]).
 
+mod stored_blob;
+
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,8 +11,8 @@ use nydus_control::offload::{Inquiry, Listing, Message, Name, PIECE, Presence, R
 use nydus_rafs::{Algorithm, BlobId};
 
 use super::Daemon;
-use crate::cache::CachedBlob;
-use crate::instance::{Instance, Loaded, Spec};
+use crate::instance::{Instance, Spec};
+use stored_blob::StoredBlob;
 
 impl Daemon {
     fn offload_name(&self) -> Name {
@@ -52,22 +54,17 @@ impl Daemon {
 fn report_presence(images: &[Arc<Instance>], inquiry: &Inquiry) -> io::Result<Vec<u8>> {
     let blob: BlobId = inquiry.blob.parse().map_err(io::Error::other)?;
     let mut loaded = images.iter().filter_map(|image| image.loaded());
-    let cached = loaded.find_map(|image| cached_blob(&image, &blob));
+    let cached = loaded.find_map(|image| StoredBlob::of(&image, &blob));
     let mut answers = Vec::new();
     for piece in &inquiry.pieces {
         let stored = extent(*piece)?;
         answers.push(
             cached
                 .as_ref()
-                .map_or(Presence::Absent, |cached| cached.presence(&stored)),
+                .map_or(Presence::Absent, |cached| cached.presence(stored)),
         );
     }
     Ok(serde_json::to_vec(&answers)?)
-}
-
-fn cached_blob(image: &Loaded, blob: &BlobId) -> Option<CachedBlob> {
-    let reader = image.blobs.iter().find(|reader| reader.id() == blob)?;
-    reader.fetcher.try_cached().cloned()
 }
 
 fn extent(piece: u64) -> io::Result<Range<u64>> {
@@ -101,21 +98,30 @@ fn respond(images: &[Arc<Instance>], request: Request) -> io::Result<Vec<u8>> {
         });
     };
 
-    let cached = || -> io::Result<Option<CachedBlob>> {
+    let cached = || -> io::Result<Option<StoredBlob>> {
         let loaded = image.load().map_err(io::Error::other)?;
-        Ok(cached_blob(&loaded, &blob))
+        Ok(StoredBlob::of(&loaded, &blob))
     };
     match request {
         Request::List { unless_version, .. } => {
             let dir = &image.store().context.dir;
+            // An ondemand blob has no size of its own, and its data is in the image's other blobs.
+            let is_ondemand = image.blob_sizes().any(|(id, size)| *id == blob && size == 0);
+            let holders = || {
+                image
+                    .blob_sizes()
+                    .map(|(id, _)| id)
+                    .filter(|id| is_ondemand || **id == blob)
+            };
+
             // The allocated size serves as a version, so that the mirror is not sent an unchanged list again.
-            let version = dir.allocated(&blob);
+            let version = holders().map(|id| dir.allocated(id)).sum();
 
             // This tells the mirror that its own copy of the blob is worth keeping.
-            let evicts = dir.history().has_evicted(&blob);
+            let evicts = holders().any(|id| dir.history().has_evicted(id));
             let mut pieces = None;
             if unless_version != Some(version) {
-                let stored = cached()?.map(|cached| cached.stored_ranges()).unwrap_or_default();
+                let stored = cached()?.map(|cached| cached.ranges()).unwrap_or_default();
                 let whole = stored
                     .into_iter()
                     .map(|stored| stored.start.div_ceil(PIECE)..stored.end / PIECE);
@@ -129,7 +135,7 @@ fn respond(images: &[Arc<Instance>], request: Request) -> io::Result<Vec<u8>> {
         }
         Request::Read { piece, sum, .. } => {
             let stored = extent(piece)?;
-            let bytes = cached()?.and_then(|cached| cached.read_stored(stored));
+            let bytes = cached()?.and_then(|cached| cached.read(stored));
             Ok(bytes
                 .filter(|bytes| Algorithm::Blake3.digest(bytes).0 == sum)
                 .unwrap_or_default())

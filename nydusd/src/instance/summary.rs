@@ -56,9 +56,11 @@ impl Summary {
             mtime_nsec: attr.mtime_nsec,
             has_xattrs: !bootstrap.xattrs(attr.ino).is_ok_and(|found| found.is_empty()),
         };
-        let blobs = bootstrap.blobs().iter().map(|blob| Blob {
+        // The chunks of an ondemand blob are cached with their own blobs.
+        let is_ondemand = |number| bootstrap.startup_copies().iter().any(|copy| copy.ondemand == number);
+        let blobs = (0u16..).zip(bootstrap.blobs()).map(|(number, blob)| Blob {
             id: blob.id.clone(),
-            plain_size: blob.plain_size,
+            plain_size: if is_ondemand(number) { 0 } else { blob.plain_size },
         });
         Self {
             fingerprint,
