@@ -35,7 +35,7 @@ pub enum FormatError {
         remedy: &'static str,
     },
     /// A file beside a bootstrap of Nydus 3 is unreadable or invalid.
-    #[error("{name}: {why}")]
+    #[error("{name}: {why}; convert the original image again")]
     BlobMeta {
         /// The file.
         name: String,

@@ -145,7 +145,7 @@ fn unsupported(what: impl std::fmt::Display, remedy: &'static str) -> FormatErro
 fn native_layers(sign: impl std::fmt::Display) -> FormatError {
     unsupported(
         format_args!("native EROFS layers ({sign})"),
-        "convert it again with `--compressor zstd`",
+        "convert the original image again, with `--compressor zstd`",
     )
 }
 

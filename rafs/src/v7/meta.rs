@@ -127,7 +127,9 @@ impl Meta {
                 why: why.to_string(),
             };
             let bytes = read(&name, bytes_left).map_err(|error| match error.kind() {
-                io::ErrorKind::NotFound => native_layers(format_args!("there is no {name} beside the bootstrap")),
+                io::ErrorKind::NotFound => {
+                    native_layers(format_args!("or a damaged bootstrap layer, which lacks {name}"))
+                }
                 _ => failed(&error),
             })?;
             let meta = Self::parse(View(&bytes), groups_left).map_err(|error| match error {

@@ -95,7 +95,10 @@ fn check(head: View<'_>, erofs: &ErofsSuper) -> Result<(), FormatError> {
     }
     if erofs.extra_devices.get() > MAX_BLOBS {
         let what = format_args!("more than {MAX_BLOBS} blobs");
-        return Err(super::unsupported(what, "convert it again with fewer layers"));
+        return Err(super::unsupported(
+            what,
+            "convert the original image again, with fewer layers",
+        ));
     }
     Ok(())
 }

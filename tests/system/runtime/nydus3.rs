@@ -220,6 +220,9 @@ async fn tools_read_the_format_or_name_it() -> Result<()> {
     let refusal = error_of(Command::new(bin("nydus-image")?).arg("check").arg(&sample.bootstrap))?;
     ensure!(refusal.contains("the image is of Nydus 3"), "{refusal}");
 
+    let refusal = error_of(&mut nydusify("convert", &app, &v6, &work)?)?;
+    ensure!(refusal.contains("an image of Nydus 3"), "{refusal}");
+
     let other = Sample::unpack("none", &scratch.dir("other")?)?;
     other.push(&image::client(&registry.host)?, "app", "copy", &[]).await?;
     let refusal = error_of(&mut nydusify("check", &oci, &copy, &work)?)?;

@@ -74,6 +74,15 @@ impl Conversion<'_> {
         // into or out of an object store.
         let is_repaired = fetch::restore_annotations(&mut source);
         let SplitLayers { nydus, unconverted } = fetch::split_layers(&source)?;
+        let version = nydus
+            .last()
+            .and_then(|top| top.annotations.get(names::ANNOTATION_FS_VERSION));
+        if version.is_some_and(|version| version == "7") {
+            bail!(
+                "the source is an image of Nydus 3: convert its original image, or restore that with `--reverse`; \
+                 `nydusify copy` copies it as it is"
+            );
+        }
         let is_converted = !nydus.is_empty() && unconverted.is_empty() && changes.is_none();
         if is_converted && !is_repaired && !self.moves_blobs(nydus) {
             return self.copy_unchanged(source).await;
