@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use futures::future::join_all;
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::Check;
 use nydus_scheduler::{Object, Peer};
 
 use super::Driver;
+use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
 use crate::cluster::PeerRoute;
 
@@ -50,10 +52,32 @@ pub async fn drop_for_caller(driver: &Arc<Driver>, digest: Digest) {
 
 /// Drops a blob here, and its unproved pieces on all members.
 pub async fn drop_everywhere(driver: &Arc<Driver>, pin: &Pin) {
+    drop_here(driver, pin).await;
+    tell_members(driver, pin).await;
+    // Until the members had heard of it, they have offered their old pieces to this node's other readers.
+    await_writes(pin).await;
+    if !pin.is_empty() && !pin.proved() {
+        drop_here(driver, pin).await;
+    }
+}
+
+async fn drop_here(driver: &Arc<Driver>, pin: &Pin) {
+    await_writes(pin).await;
     let checker = driver.checker();
     let dropped = pin.clone();
     driver.tasks.blocking(move || checker.drop_pieces(&dropped)).await;
-    tell_members(driver, pin).await;
+}
+
+/// Waits for the pieces that have arrived and are not on the disk yet, because a drop would miss them.
+async fn await_writes(pin: &Pin) {
+    let arrived = (0..pin.pieces()).filter_map(|piece| match pin.look(piece) {
+        PieceLookup::Inflight(subscription) if subscription.piece.missing() == 0 => Some(subscription),
+        _ => None,
+    });
+    let writes = arrived.map(async |mut subscription| subscription.finished().await);
+    if tokio::time::timeout(TIMEOUT, join_all(writes)).await.is_err() {
+        tracing::warn!(digest = %pin.stated_digest(), "the disk hangs, so wrong pieces may reach it after their drop");
+    }
 }
 
 /// Answers [`REFUTED`].
@@ -69,9 +93,7 @@ pub async fn answer_peer(driver: Arc<Driver>, from: Peer, body: Bytes) -> Option
             peer = %from,
             "a peer has found that this blob does not match its digest; dropping its unverified pieces"
         );
-        let checker = driver.checker();
-        let dropped = pin.clone();
-        driver.tasks.blocking(move || checker.drop_pieces(&dropped)).await;
+        drop_here(&driver, &pin).await;
         pin.refuted_by_peer
             .store(pin.mismatches.load(Ordering::SeqCst), Ordering::SeqCst);
     }

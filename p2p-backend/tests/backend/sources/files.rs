@@ -292,6 +292,24 @@ fn file_that_is_replaced_under_its_etag_is_noticed() {
     assert_whole(&get(&nodes[1], path, &[]), &patched);
 }
 
+#[test]
+fn file_that_is_replaced_under_its_etag_is_not_mixed_in_a_collection() {
+    let (server, replace) = with_one_etag(&Content::of(""));
+    let nodes = cluster(&vec![source("data", "files", &server.url()); 2]);
+    for seed in [10, 20, 30] {
+        let path = format!("/files/data/{seed}.bin");
+        let [old, new] = [seed, seed + 1].map(|seed| Content::noise(seed, 9 * MIB));
+        replace(&old);
+        assert_whole(&get(&nodes[0], &path, &[]), &old);
+        replace(&new);
+        // The samples bring old pieces from the other node.
+        let url = format!("{}/{seed}.bin", server.url());
+        let pinned = nodes[1].control("POST /cache/pin", "", &serde_json::json!({"url": url}));
+        assert!(pinned.to_string().contains("\"pinned\":true"), "{pinned}");
+        assert_whole(&get(&nodes[1], &path, &[]), &new);
+    }
+}
+
 /// A server whose one file keeps its `ETag`, and the function that replaces that file.
 fn with_one_etag(content: &Content) -> (Server, impl Fn(&Content) + use<>) {
     let current = std::sync::Arc::new(std::sync::Mutex::new(content.clone()));
