@@ -4,8 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-/// containerd stores a layer, and its files, which gzip shrinks to about a third.
-const FACTOR: u64 = 5;
+/// A manifest does not state the size of a layer's files, and gzip can shrink them this much.
+const FACTOR: u64 = 1032;
 /// More is not written before the cache has given way.
 const MOST: u64 = 2 << 30;
 /// The time for the download and the unpacking of what a small disk holds.
