@@ -97,7 +97,12 @@ impl Link {
             _ => None,
         };
         if let Some(problem) = problem {
-            *lock(&self.problem) = Some((now, format!("{problem} {}{}", self.name, error.advice())));
+            // The host that has failed may be the registry's storage or token service.
+            let cause = match error {
+                UpstreamError::Unreachable { source, .. } => format!(" ({source})"),
+                _ => String::new(),
+            };
+            *lock(&self.problem) = Some((now, format!("{problem} {}{cause}{}", self.name, error.advice())));
         }
         if error.is_upstream_fault() && should_log(&mut lock(&self.last_logged), now) {
             let advice = error.advice();
