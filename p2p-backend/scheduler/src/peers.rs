@@ -59,17 +59,18 @@ impl Peers {
         self.epoch
     }
 
-    /// Returns whether a member joined. One that returns was cut off, and is reachable again.
+    /// Returns whether a member joined. One that returns or has restarted is reachable again.
     pub(crate) fn set_view(&mut self, cx: &Context, view: Arc<View>) -> bool {
         let mut joined = false;
-        for member in view
-            .members()
-            .iter()
-            .filter(|member| self.view.member(&member.peer).is_none())
-        {
-            self.health.mark_reachable(&member.peer);
-            self.lateness.forget(&member.peer);
-            joined = true;
+        for member in view.members() {
+            let before = self.view.member(&member.peer);
+            // A quick restart does not take a member out of the view, but begins its time anew.
+            let has_restarted = member.home && before.is_some_and(|before| before.since != member.since);
+            if before.is_none() || has_restarted {
+                self.health.mark_reachable(&member.peer);
+                self.lateness.forget(&member.peer);
+            }
+            joined |= before.is_none();
         }
         if self.epoch == 0 {
             self.reports_due = cx.now + cx.config.rereport + REPORT_LATENCY;

@@ -376,6 +376,11 @@ fn rejoined_peer_is_asked_again() {
     scheduler.step(at(100_020), view(&[other(1), other(2)]));
     assert!(scheduler.node.usable(&other(1)), "it is back");
     assert!(!scheduler.node.usable(&other(2)), "it never left the view");
+
+    let mut members = scheduler.node.peers.view().members().to_vec();
+    members.iter_mut().for_each(|member| member.since = at(100_030));
+    scheduler.step(at(100_030), Event::View(Arc::new(View::new(members, at(100_030)))));
+    assert!(scheduler.node.usable(&other(2)), "it has restarted");
 }
 
 #[test]
