@@ -211,3 +211,34 @@ async fn failover_ends_while_a_scanner_waits_for_the_pages_of_another_reader() -
     ensure!(bytes == fs::read(&path)?);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn containers_read_through_three_failovers_under_a_scanner() -> Result<()> {
+    let Some(watched) = Watched::new(|setup| setup.direct = false).await? else {
+        return Ok(());
+    };
+    watched.pull().await?;
+    let containers = [(); 3].map(|()| watched.tasks.run(&watched.image));
+    let containers = containers.into_iter().collect::<Result<Vec<_>>>()?;
+
+    let scans = watched.site.scratch.path().join("scanner.log");
+    let files = &watched.files;
+    watched.scan(3, || {
+        std::thread::scope(|scope| {
+            let roots = containers.iter().map(|container| &container.root);
+            let readers = Vec::from_iter(roots.map(|root| scope.spawn(move || files.check(root))));
+            for (earlier, file) in [1, 5, 9].into_iter().enumerate() {
+                let is_scanned = || anyhow::Ok(fs::read_to_string(&scans)?.contains(&Version::name(file)));
+                wait::until("the scan", is_scanned)?;
+                watched.node.kill_nydusd()?;
+                // The log is a file that the scanner may not let open, so this waits for the scanner too.
+                let successors = || watched.node.nydusd_log().matches("new nydusd is serving").count();
+                wait::until("the successor", || successors() > earlier)?;
+            }
+            readers
+                .into_iter()
+                .try_for_each(|reader| reader.join().expect("the reader does not panic"))
+        })
+    })?;
+    Ok(())
+}
