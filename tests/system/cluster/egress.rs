@@ -244,12 +244,12 @@ async fn kill_node_during_read(cluster: &mut Cluster, endpoint: Endpoint, seed: 
                 scope.spawn(|| drop(cluster.get(3, 4001, &path, &cluster.auth_headers(endpoint))));
                 cluster.read_while(&survivors, endpoint, &path, &bytes, || {
                     wait::promptly("a third of the blob", || (cluster.traffic() - before).bytes >= size / 3)?;
+                    // The survivors fetch the victim's pieces again as soon as it dies, so their disks are looked at first.
+                    let mut saved = requested_pieces(&victim.log(), digest)?;
+                    saved.retain(|&piece| is_saved(piece));
                     victim.crash()?;
                     // The nodes read ahead, so one of them may die with several groups that no peer has fetched yet.
-                    lost = requested_pieces(&victim.log(), digest)?
-                        .into_iter()
-                        .filter(|&piece| !is_saved(piece))
-                        .count();
+                    lost = requested_pieces(&victim.log(), digest)?.difference(&saved).count();
                     Ok(())
                 })
             })?;
