@@ -102,10 +102,24 @@ fn check_egress_with_loss(
     );
     ensure!(
         traffic.bytes <= size * percent / 100 + lost,
-        "{what}: {times:.3}x of {size} bytes left the registry\n{}",
-        cluster.decisions()
+        "{what}: {times:.3}x of {size} bytes left the registry\n{}\n{}",
+        cluster.decisions(),
+        last_lines(cluster)
     );
     Ok(())
+}
+
+/// Returns the end of each running mirror's log, which shows who has read which pieces.
+fn last_lines(cluster: &Cluster) -> String {
+    let tail = |node| {
+        let log = cluster.mirror(node).ok()?.log();
+        let lines = Vec::from_iter(log.lines());
+        Some(format!(
+            "node {node}:\n{}\n",
+            lines[lines.len().saturating_sub(20)..].join("\n")
+        ))
+    };
+    cluster.all_nodes().into_iter().filter_map(tail).collect()
 }
 
 fn read_lazy_image(cluster: &Cluster, endpoint: Endpoint, image: &Image) -> Result<()> {
