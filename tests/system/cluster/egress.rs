@@ -109,7 +109,7 @@ fn check_egress_with_loss(
     Ok(())
 }
 
-/// Returns the end of each running mirror's log, which shows who has read which pieces.
+/// Returns the end of each running mirror's log, which lists its reads from the registry.
 fn last_lines(cluster: &Cluster) -> String {
     let tail = |node| {
         let log = cluster.mirror(node).ok()?.log();

@@ -456,7 +456,8 @@ async fn token_is_lent_only_for_its_credential_and_host() {
         let route = reader::route(&origin.host(), mirrors.collect(), options);
         route.borrow_tokens(&tokens);
         let asked = mirror.unwrap_or(origin);
-        let (logins, requests) = (service.seen().len(), asked.seen().len());
+        let logins = service.seen().len();
+        let requests = asked.seen().len();
         reader::read(&route).await.unwrap();
         assert_eq!(service.seen().len() == logins, is_lent);
         assert_eq!(asked.seen()[requests].header("authorization") == "Bearer good", is_lent);
